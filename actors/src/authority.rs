@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dstack_attest::VerifiedIdentity;
-use dstack_authority::chain::ChainView;
+use dstack_authority::chain::{ChainView, Topic};
 use dstack_authority::{About, Allowed, Authority, AuthorityError, BootInfo, Operation, Query};
 use dstack_certificates::PublicKey;
 use dstack_policy::{Facts, Permit, uses_boot_measurements};
@@ -256,7 +256,7 @@ impl OwnAuthority {
         if allowed.until.since(now) < self.0.authority.lease_ms() / 4 {
             // Renew in the background; this request does not wait.
             let slot = if query.operation == Operation::KmsServe { Some(Slot::new()) } else { self.0.slots.try_take_for_renewal() };
-            let _renewed = slot.map(|slot| self.join(query.clone(), slot));
+            let _renewed = slot.map(|slot| self.join(query.clone(), slot, None));
         }
         Some(allowed)
     }
@@ -408,6 +408,7 @@ impl OwnAuthority {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 continue;
             }
+            self.views().inspect(|views| views.end_survey());
             let was = self.health().failed.is_some();
             if let Err(refusal) = self.about().await
                 && !was
@@ -466,14 +467,14 @@ impl OwnAuthority {
                 metrics::authority("shared");
                 asking
             }
-            (None, None) => self.join(query, Slot::new()),
+            (None, None) => self.join(query, Slot::new(), None),
             (None, Some(origin)) => {
                 let slot = self.0.slots.take(origin, &query.info.device_id).await;
                 // An equal query may have been approved during the wait.
                 if let Some(allowed) = self.lease(&query) {
                     return Ok(allowed);
                 }
-                self.join(query, slot?)
+                self.join(query, slot?, Some(origin))
             }
         };
         let answer = asking.wait_for(Option::is_some).await.map_err(|_| internal(&"its thread ended"))?;
@@ -481,7 +482,7 @@ impl OwnAuthority {
     }
 
     /// Joins an equal query in flight, or starts one on its own thread. The query continues if its caller stops waiting.
-    fn join(&self, query: Query, slot: Slot) -> PendingAnswer {
+    fn join(&self, query: Query, slot: Slot, origin: Option<Origin>) -> PendingAnswer {
         let mut all = lock(&self.0.asking);
         if let Some(asking) = all.get(&query) {
             metrics::authority("shared");
@@ -493,7 +494,12 @@ impl OwnAuthority {
         let guard = InFlightGuard { authority: self.clone(), query };
         blocking::spawn(move || {
             let this = &guard.authority;
-            let asked = this.0.authority.ask(&guard.query, (this.0.now)());
+            // The sender has just judged the same guest, so it has the proofs.
+            let sender = |topic: &Topic| match origin? {
+                Origin::Sender(index) => this.views()?.proofs_of(index, topic),
+                Origin::Recheck => None,
+            };
+            let asked = this.0.authority.ask_with(&guard.query, (this.0.now)(), Some(&sender));
             this.count(&asked);
             let asked = asked.map_err(|error| refusal_of(error, &guard.query.root_hashes));
             // Later requests start a new query or find the lease.
@@ -516,7 +522,7 @@ impl OwnAuthority {
         let (mut health, now) = (lock(&self.0.health), (self.0.now)());
         match asked {
             // A local limit was reached; the authority is not at fault.
-            Err(AuthorityError::Busy { .. }) => {}
+            Err(AuthorityError::Busy { .. } | AuthorityError::Proofs { .. }) => {}
             Err(error) if error.is_temporary() => health.failed = Some((now, error.to_string())),
             Ok(_) | Err(_) => *health = Health { answered: Some(now), failed: None },
         }
@@ -546,7 +552,9 @@ fn refusal_of(error: AuthorityError, root_hashes: &[[u8; 32]]) -> Refusal {
         AuthorityError::Providers { .. } | AuthorityError::Unset => {
             Refusal::new(RefusalCode::ChainUnset, "a chain, and a quorum of providers at its hosts", error.to_string()).retry_after(5000)
         }
-        AuthorityError::Busy { .. } => Refusal::new(RefusalCode::Overloaded, "room for a lookup", error.to_string()).retry_after(1000),
+        AuthorityError::Busy { .. } | AuthorityError::Proofs { .. } => {
+            Refusal::new(RefusalCode::Overloaded, "room for a lookup", error.to_string()).retry_after(1000)
+        }
         other => Refusal::new(RefusalCode::AuthorityUnavailable, "an answer of this node's authority", other.to_string()).retry_after(1000),
     }
 }

@@ -12,11 +12,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use dstack_authority::AuthorityError;
-use dstack_authority::chain::{Chain, ChainView, History, Owner, Panel, WaitingCall};
+use dstack_authority::chain::{Chain, ChainView, History, Owner, Panel, Topic, WaitingCall};
 use dstack_ledger::{seating, view};
 use dstack_protocol::chain::{BLOCK_AHEAD_S_MAX, ChainSettings, SignedView, View};
+use dstack_protocol::codec::Reader;
 use dstack_protocol::command::Command;
-use dstack_protocol::rpc::PATH_PEER_VIEW;
+use dstack_protocol::rpc::{PATH_PEER_PROOFS, PATH_PEER_VIEW};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Seat, Wire as _};
 use dstack_runtime::blocking;
 use dstack_threshold::node_key::{NodeKey, verify};
@@ -33,6 +34,8 @@ use crate::ports::{Log, Now, Peers, read};
 const WAIT_MAX: Duration = Duration::from_millis(2500);
 /// Time limit of a peer's signature, and of the commit.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit of a peer's proofs, after which the providers are asked.
+const PROOFS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause after a renewal, in which its result answers all requests.
 const PAUSE: Duration = Duration::from_millis(250);
 /// Number of confirmed views that are remembered beside the one in the log.
@@ -288,6 +291,24 @@ impl Views {
         confirmed.await.map_err(|error| internal(&error))?.map(|()| self.parts.node_key.sign(&bytes))
     }
 
+    /// The proofs that this node has used for the encoded topic.
+    ///
+    /// # Errors
+    /// [`RefusalCode::ChainUnset`] on a node without providers, or a body that is no topic.
+    pub async fn proofs_used(&self, topic: &[u8]) -> Result<Vec<u8>, Refusal> {
+        let (chain, mut r) = (self.chain.clone().ok_or_else(unset)?, Reader::new(topic));
+        let topic = r.array("topic")?;
+        r.finish()?;
+        blocking::spawn(move || chain.proofs_used(&topic)).await.map_err(|error| internal(&error))
+    }
+
+    /// Asks the node with this index for its proofs. It blocks, so it is for a thread of the blocking pool.
+    pub(super) fn proofs_of(&self, index: NodeIndex, topic: &Topic) -> Option<Vec<u8>> {
+        let seat = read(&*self.parts.log, |state| view::seats_in_force(state).find(|(_, row)| row.index == index).map(|(seat, _)| seat));
+        let seat = seat.ok()?.filter(|seat| *seat != self.parts.seat)?;
+        tokio::runtime::Handle::current().block_on(self.parts.peers.post(seat, PATH_PEER_PROOFS, topic.to_vec(), PROOFS_TIMEOUT)).ok()
+    }
+
     async fn confirm(&self, in_force: &InForce, view: View) -> Result<(), Refusal> {
         let InForce { settings, action_hash, view: last } = in_force.clone();
         self.require_timely(&settings, &view)?;
@@ -350,6 +371,12 @@ impl Views {
         let survey = survey.await?;
         *lock(&self.survey) = survey;
         Ok(())
+    }
+
+    /// Forgets the calls that waited under a chain which is no longer set.
+    pub(super) fn end_survey(&self) {
+        let before = std::mem::take(&mut *lock(&self.survey));
+        before.history.inspect(|_| History::publish(&before.waiting, &[], false));
     }
 
     /// The result of the last survey.

@@ -14,7 +14,7 @@ use dstack_secret::SecretBytes;
 use serde::Serialize;
 
 use crate::answer::{self, About, Allowed, FOR_TICKETS, Verdict};
-use crate::chain::Chain;
+use crate::chain::{Chain, Peer};
 use crate::error::AuthorityError;
 use crate::http::Http;
 use crate::leases::Leases;
@@ -121,12 +121,20 @@ impl Authority {
     /// # Errors
     /// Every error is a refusal. It ends a valid lease unless it [is temporary](AuthorityError::is_temporary).
     pub fn ask(&self, query: &Query, now: UnixMillis) -> Result<Allowed, AuthorityError> {
-        let (current, answer) = self.ask_once(&query.clone().for_epochs(None), now);
+        self.ask_with(query, now, None)
+    }
+
+    /// As [`Self::ask`]. Proofs of the chain's state that are missing are first sought at `peer`.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn ask_with(&self, query: &Query, now: UnixMillis, peer: Option<Peer<'_>>) -> Result<Allowed, AuthorityError> {
+        let (current, answer) = self.ask_once(&query.clone().for_epochs(None), now, peer);
         let Some(wanted) = query.epochs() else { return answer };
         let answer = match current {
             Some(current) if wanted.root > current.root => Err(AuthorityError::Epoch { kind: "root", current: current.root }),
             Some(current) if wanted.app > current.app => Err(AuthorityError::Epoch { kind: "app", current: current.app }),
-            Some(current) if wanted != current => return self.ask_once(query, now).1,
+            Some(current) if wanted != current => return self.ask_once(query, now, peer).1,
             None if wanted.app > 0 => answer.and(Err(AuthorityError::Epoch { kind: "app", current: 0 })),
             Some(_) | None => answer,
         };
@@ -138,8 +146,8 @@ impl Authority {
 
     /// Returns the current epochs too, which a denial also names. A denied enclave is retried under the device id that older KMS versions
     /// reported for all enclaves, so that existing registrations stay valid.
-    fn ask_once(&self, query: &Query, now: UnixMillis) -> (Option<KeyEpochs>, Result<Allowed, AuthorityError>) {
-        let decide = |query| self.decide(query).unwrap_or_else(|error| (None, Err(error)));
+    fn ask_once(&self, query: &Query, now: UnixMillis, peer: Option<Peer<'_>>) -> (Option<KeyEpochs>, Result<Allowed, AuthorityError>) {
+        let decide = |query| self.decide(query, peer).unwrap_or_else(|error| (None, Err(error)));
         let (current, gateway) = match (decide(query.clone()), query.by_older_device_id()) {
             (denied @ (_, Err(AuthorityError::Denied { .. })), Some(older)) => match decide(older) {
                 // The reason given for the current device id is the more useful one.
@@ -158,9 +166,9 @@ impl Authority {
         (current, allowed)
     }
 
-    fn decide(&self, mut query: Query) -> Result<Verdict, AuthorityError> {
+    fn decide(&self, mut query: Query, peer: Option<Peer<'_>>) -> Result<Verdict, AuthorityError> {
         if let Some(view) = &query.view {
-            return self.providers()?.decide(view, &query, self.api);
+            return self.providers()?.decide(view, &query, self.api, peer);
         }
         if Some(query.info.tee_variant) == Platform::SevSnp.tee_variant()
             && let Some(minimums) = self.snp_minimums.found(self.webhook()?.get_at("sevSnpTcbRequirements"))?

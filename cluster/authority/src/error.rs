@@ -34,9 +34,12 @@ pub enum AuthorityError {
     /// The response is malformed. The authority's fault.
     #[error("authority's answer: expected {expected}")]
     Answer { expected: &'static str },
-    /// Too few providers of the chain answer alike. Retry later.
+    /// Too few providers of the chain answer alike, or none gives a proof. Retry later.
     #[error("{0}")]
     Chain(String),
+    /// A contract reads much that is not cached yet. Retry at the next block.
+    #[error("the contract needs more than {limit} requests for proofs in one block")]
+    Proofs { limit: usize },
     /// A block that was settled is no longer part of the chain. The operators must decide.
     #[error("another block {number} than the one that was settled")]
     Rewritten { number: u64 },

@@ -6,7 +6,13 @@ pub const METRICS: &[(&str, &str, &str, &str)] = &[
         "kms_authority_provider_total",
         "counter",
         "host outcome",
-        "Answers of this node's chain providers: ok, error if no valid answer came, deviates if it contradicted a quorum. Alarm on deviates.",
+        "Answers of this node's chain providers: ok, error if no valid answer came, deviates if it contradicted a quorum or a state root. Alarm on deviates.",
+    ),
+    (
+        "kms_authority_witnesses_total",
+        "counter",
+        "outcome",
+        "Witnesses of the chain's approvals: ok, or error if one could not be written. The guest is served in both cases.",
     ),
     (
         "kms_authority_waiting_calls",

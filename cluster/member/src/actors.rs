@@ -22,7 +22,7 @@ use dstack_ledger::health::Attendance;
 use dstack_protocol::release::{Ask, Go};
 use dstack_protocol::rpc::{
     PATH_PEER_APP_EPOCH, PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD,
-    PATH_PEER_MONO, PATH_PEER_PARTIAL, PATH_PEER_RETIRE, PATH_PEER_UNPROVEN, PATH_PEER_VIEW,
+    PATH_PEER_MONO, PATH_PEER_PARTIAL, PATH_PEER_PROOFS, PATH_PEER_RETIRE, PATH_PEER_UNPROVEN, PATH_PEER_VIEW,
 };
 use dstack_protocol::{Refusal, RefusalCode, RootTag, Seat, Wire as _};
 use dstack_raft::Transport;
@@ -154,6 +154,10 @@ impl<T: Transport> Actors<T> {
                 read(&*self.member.log, |state| state.seats.get(&seat).filter(|row| row.node_key == *node_key).map(|row| row.index))?;
             index.ok_or_else(|| Refusal::new(RefusalCode::NotAdmitted, "a key that the log admitted for its seat", format!("seat {seat}")))
         };
+        let views = || {
+            let missing = || Refusal::new(RefusalCode::AuthorityMissing, "providers of the chain", "this node has no [authority]");
+            self.holder.authority().and_then(OwnAuthority::views).ok_or_else(missing)
+        };
         match path {
             PATH_PEER_ASK => {
                 self.holding()?;
@@ -165,10 +169,8 @@ impl<T: Transport> Actors<T> {
                 self.holder.partial(Ask::decode(body)?, index()?, path == PATH_PEER_UNPROVEN).await
             }
             PATH_PEER_APP_EPOCH => self.coordinator.confirm_app_epoch(body).await.map(Vec::from),
-            PATH_PEER_VIEW => {
-                let missing = || Refusal::new(RefusalCode::AuthorityMissing, "providers of the chain", "this node has no [authority]");
-                self.holder.authority().and_then(OwnAuthority::views).ok_or_else(missing)?.sign(seat, body).await.map(Vec::from)
-            }
+            PATH_PEER_VIEW => views()?.sign(seat, body).await.map(Vec::from),
+            PATH_PEER_PROOFS => views()?.proofs_used(body).await,
             PATH_PEER_GO => {
                 self.holding()?;
                 Ok(self.holder.go(Go::decode(body)?).await?.encode())

@@ -178,6 +178,12 @@ impl LogVerifier {
         self.history.as_ref().and_then(SignerHistory::founders)
     }
 
+    /// Whether the node with this index, among the signers after the last record, has signed `message`.
+    #[must_use]
+    pub fn has_signed(&self, index: NodeIndex, message: &[u8], signature: &[u8; 64]) -> bool {
+        self.history.as_ref().is_some_and(|history| history.verify(index, message, signature).is_ok())
+    }
+
     /// Verifies the next record, and its body if available.
     ///
     /// # Errors

@@ -1,17 +1,21 @@
 //! Calls of dstack's contracts, and of the contracts that own them.
 //!
 //! [`abi`] has the functions that nodes call, [`functions`] those by which owners change a contract, [`governance`] the calls that put a
-//! contract under a threshold and a delay, and [`transaction`] the two ways to send them.
+//! contract under a threshold and a delay, and [`transaction`] the two ways to send them. [`state`] reads a chain's state from proofs, [`evm`]
+//! runs a call on it, and a [`witness`] keeps what an auditor needs to run it again.
 //!
-//! Never: does I/O, or decodes a contract's storage. Source: dstack/on-chain.md; dstack/0.6.7.md §12; ADR 0069.
+//! Never: does I/O, or decodes a contract's storage. Source: dstack/on-chain.md; dstack/0.6.7.md §12; ADR 0069; ADR 0070.
 #![forbid(unsafe_code)]
 
 pub mod abi;
+pub mod evm;
 pub mod functions;
 pub mod governance;
+pub mod state;
 pub mod transaction;
+pub mod witness;
 
-pub use alloy_primitives::{Address, B256, U256, keccak256};
+pub use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 pub use alloy_sol_types::{SolCall, SolEvent};
 
 /// A call, or an argument of one, that cannot be made.

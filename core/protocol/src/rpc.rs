@@ -104,6 +104,9 @@ pub const PATH_PEER_MONO: &str = "/peer/mono";
 pub const PATH_PEER_APP_EPOCH: &str = "/peer/app-epoch";
 /// Node: confirmation of a view of the chain. POST [`crate::chain::View`]. Answer `sig(64)` for [`crate::chain::SignedView`].
 pub const PATH_PEER_VIEW: &str = "/peer/view";
+/// Node: the trie nodes and code that the peer has used for an app at a block. POST `block_hash(32) ‖ app_id(20)`. Answer
+/// `count(2) ‖ { lp4(bytes) }*`, which the receiver looks up by hash only.
+pub const PATH_PEER_PROOFS: &str = "/peer/proofs";
 /// Node: whether the peer reaches this node by its address in the genesis document, and holds a share. POST, empty. Answer:
 /// `reached(1) ‖ holds(1) ‖ leader(2) ‖ lp(reason)`.
 pub const PATH_PEER_REACH: &str = "/peer/reach";

@@ -225,7 +225,7 @@ pub(super) const ALERTS: &[Alert] = &[
         name: "KmsChainProviderDeviates",
         severity: WARNING,
         when: Counted(r#"kms_authority_provider_total{outcome="deviates"}"#),
-        summary: "The provider {{ $labels.host }} of {{ $labels.instance }} contradicted the others, and was outvoted.",
+        summary: "The provider {{ $labels.host }} of {{ $labels.instance }} contradicted the others, or gave a false proof.",
         remedy: "A reorganisation can cause this once. If it repeats, replace the provider.",
     },
     Alert {

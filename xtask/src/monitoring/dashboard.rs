@@ -62,6 +62,7 @@ const ROWS: &[(&str, &[(&str, &str)])] = &[
             ("Answers of chain providers", "kms_authority_provider_total"),
             ("Renewals of the chain view", "kms_actors_chain_views_total"),
             ("Waiting calls to contracts", "kms_authority_waiting_calls"),
+            ("Witnesses of approvals", "kms_authority_witnesses_total"),
         ],
     ),
     (

@@ -25,7 +25,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("tee", &["attest"]),
     ("http", &[]),
     ("collateral", &["attest", "http"]),
-    ("authority", &["attest", "http", "onchain"]),
+    ("authority", &["attest", "http", "onchain", "runtime"]),
     ("traces", &["http", "ratls", "runtime"]),
     ("onchain", &[]),
     ("runtime", &["attest"]),

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{Anvil, Result, Rpc, unexpected};
 use crate::listening::Listening;
@@ -72,6 +72,23 @@ impl Relay {
             let is_tag = |tag: &&mut Value| ["latest", "safe", "finalized"].contains(&tag.as_str().unwrap_or_default());
             request.pointer_mut("/params/0").filter(is_tag).into_iter().for_each(|tag| *tag = number.clone());
             (200, ask(&request))
+        });
+    }
+
+    /// Answers each request about the state from the block with this hash.
+    pub fn prove_at(&self, hash: Value) {
+        self.behave(move |mut request, ask| {
+            let params = request.get_mut("params").and_then(Value::as_array_mut).into_iter().flatten();
+            params.filter_map(|param| param.get_mut("blockHash")).for_each(|asked| *asked = hash.clone());
+            (200, ask(&request))
+        });
+    }
+
+    /// Gives blocks and logs, but no state, as a pruned node does.
+    pub fn withhold_state(&self) {
+        self.behave(|request, ask| {
+            let is_of_state = request.get("params").and_then(Value::as_array).into_iter().flatten().any(|it| it.get("blockHash").is_some());
+            (200, if is_of_state { json!({"error": {"message": "missing trie node"}}) } else { ask(&request) })
         });
     }
 

@@ -58,7 +58,11 @@ impl Panel {
         reached(&numbers).ok_or_else(|| self.no_quorum(&format!("the {tag} block"), &faults))
     }
 
-    fn block(&self, number: u64) -> Result<Block, AuthorityError> {
+    /// The block with this number on which a quorum agrees.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Chain`].
+    pub fn block(&self, number: u64) -> Result<Block, AuthorityError> {
         let agreed = self.agreed(("eth_getBlockByNumber", json!([format!("{number:#x}"), false])), block)?;
         let other = || AuthorityError::Chain(format!("the providers gave block {} in place of {number}", agreed.number));
         if agreed.number == number { Ok(agreed) } else { Err(other()) }
@@ -69,7 +73,9 @@ impl Panel {
     /// # Errors
     /// [`AuthorityError::Chain`].
     pub fn head(&self) -> Result<Block, AuthorityError> {
-        self.block(self.height("latest")?)
+        // A liar can claim a block that only some honest providers have, and then withhold it.
+        let number = self.height("latest")?;
+        self.block(number).or_else(|error| self.block(number.saturating_sub(1)).map_err(|_| error))
     }
 
     /// Checks that the settled block of the last view is still part of the chain. Later blocks alone would not show its loss.

@@ -1,36 +1,23 @@
 //! The providers of a node, and those among them that the operators allow.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use dstack_protocol::bounded::FifoMap;
 use dstack_protocol::chain::ChainSettings;
 use dstack_secret::SecretBytes;
 
 use super::panel::Panel;
+use super::proofs::{Store, Topic};
 use super::provider::{Provider, ProviderUrl};
+use super::witnesses::Witnesses;
 use crate::error::AuthorityError;
-
-/// The functions that a contract has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Version {
-    /// `isAppAllowed`, up to dstack 0.6.3.
-    Plain,
-    /// `authorizeApp` of 0.6.4.
-    Epochs,
-    /// `authorizeApp` from 0.6.5 on.
-    Tickets,
-}
-
-/// A block's hash and a contract's address.
-type ContractAt = ([u8; 32], [u8; 20]);
 
 /// The providers of one node or operator. Requests block.
 pub struct Chain {
     providers: Vec<Arc<Provider>>,
-    /// By block hash and contract, because its owner can upgrade it.
-    pub(super) versions: Mutex<FifoMap<ContractAt, Version, 8>>,
+    store: Arc<Store>,
+    pub(super) witnesses: Option<Witnesses>,
 }
 
 impl Chain {
@@ -44,7 +31,19 @@ impl Chain {
         if let Some(twice) = providers.iter().find(|provider| !hosts.insert(provider.host())) {
             return Err(AuthorityError::Address { url: twice.host().to_owned(), why: "is the host of two providers" });
         }
-        Ok(Self { providers, versions: Mutex::default() })
+        Ok(Self { providers, store: Arc::default(), witnesses: None })
+    }
+
+    /// Keeps the witness of each approval of a guest.
+    #[must_use]
+    pub fn with_witnesses(self, witnesses: Option<Witnesses>) -> Self {
+        Self { witnesses, ..self }
+    }
+
+    /// The answer to another node's [`super::Peer`]. It sends no request.
+    #[must_use]
+    pub fn proofs_used(&self, topic: &Topic) -> Vec<u8> {
+        self.store.used(topic)
     }
 
     #[must_use]
@@ -64,6 +63,6 @@ impl Chain {
             let hosts = Vec::from_iter(self.providers.iter().map(|provider| provider.host())).join(", ");
             return Err(AuthorityError::Providers { quorum: settings.quorum, named: settings.hosts.join(", "), hosts });
         }
-        Ok(Panel::new(named, settings.quorum.into(), settings.chain_id))
+        Ok(Panel::sharing(named, settings.quorum.into(), settings.chain_id, Arc::clone(&self.store)))
     }
 }

@@ -4,67 +4,66 @@
 //! Source: dstack/on-chain.md §1, §7; dstack/0.6.7.md §12.
 
 use dstack_onchain::abi::{AppBootInfo, Epoch, Kms, KmsWithoutTickets, Request, RequestWithoutTicket, revert_reason};
+use dstack_onchain::evm::Outcome;
+use dstack_onchain::witness::Witness;
 use dstack_onchain::{Address, SolCall, U256, keccak256};
 use dstack_protocol::chain::{Block, Grant};
 use dstack_protocol::{AppId, Platform};
 
-use super::client::{Chain, Version};
-use super::panel::{Outcome, Panel};
-use super::provider::lock;
+use super::client::Chain;
+use super::panel::Panel;
+use super::proofs::{Peer, Session};
 use crate::answer::{self, About, Authorization, ChainHash, FOR_TICKETS, Verdict};
 use crate::error::{AuthorityError, printable};
 use crate::query::{Api, ChainView, Operation, Query};
 
+/// The functions that a contract has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Version {
+    /// `isAppAllowed`, up to dstack 0.6.3.
+    Plain,
+    /// `authorizeApp` of 0.6.4.
+    Epochs,
+    /// `authorizeApp` from 0.6.5 on.
+    Tickets,
+}
+
 /// The contract at one block.
 struct Contract<'a> {
-    panel: &'a Panel,
-    block: &'a Block,
+    session: Session<'a>,
     address: Address,
     version: Version,
+    /// The last question about a guest.
+    witness: Option<Witness>,
 }
 
 impl Chain {
-    /// The version is found by a request about no app, so that no app's contract has a say in it.
-    fn contract<'a>(&self, panel: &'a Panel, view: &ChainView, block: &'a Block) -> Result<Contract<'a>, AuthorityError> {
-        let (key, address) = ((block.hash, view.settings.kms_contract), Address::from(view.settings.kms_contract));
-        if let Some(version) = lock(&self.versions).get(&key).copied() {
-            return Ok(Contract { panel, block, address, version });
-        }
-        let has = |call: Vec<u8>| match panel.run(block, Address::ZERO, address, &call)? {
-            Outcome::Returned(data) if data.is_empty() => panel.require_contract(block, address).map(|()| false),
-            outcome => Ok(outcome != Outcome::Reverted(Vec::new())),
+    pub(crate) fn decide(&self, view: &ChainView, query: &Query, api: Api, peer: Option<Peer<'_>>) -> Result<Verdict, AuthorityError> {
+        let (panel, app, mut witnesses) = (self.panel(&view.settings)?, request(query)?.info.appId, Vec::new());
+        let mut at = |block, query: &Query| {
+            let mut contract = Contract::new(&panel, view, block, app, peer)?;
+            contract.decide(query, api).inspect(|_| witnesses.extend(contract.witness))
         };
-        let version = if has(Kms::authorizeAppCall::default().abi_encode())? {
-            Version::Tickets
-        } else if has(KmsWithoutTickets::authorizeAppCall::default().abi_encode())? {
-            Version::Epochs
-        } else {
-            Version::Plain
-        };
-        lock(&self.versions).insert(key, version);
-        Ok(Contract { panel, block, address, version })
-    }
-
-    pub(crate) fn decide(&self, view: &ChainView, query: &Query, api: Api) -> Result<Verdict, AuthorityError> {
-        let panel = self.panel(&view.settings)?;
-        let at = |block, query: &Query| self.contract(&panel, view, block)?.decide(query, api);
         let (current, gateway) = at(&view.view.head, query)?;
-        if gateway.is_err() || view.settings.grant == Grant::Head {
-            return Ok((current, gateway));
-        }
-        match at(&view.view.settled, &query.clone().for_epochs(query.epochs().or(current))).and_then(|(_, gateway)| gateway) {
-            Ok(_) => Ok((current, gateway)),
-            Err(error @ AuthorityError::Chain(_)) => Err(error),
-            Err(error) => {
-                let reason = format!("allowed now, but not yet in the {} block: {error}", view.settings.grant.name());
-                Ok((current, Err(AuthorityError::Denied { reason })))
+        if gateway.is_ok() && view.settings.grant != Grant::Head {
+            match at(&view.view.settled, &query.clone().for_epochs(query.epochs().or(current))).and_then(|(_, gateway)| gateway) {
+                Ok(_) => {}
+                Err(error @ (AuthorityError::Chain(_) | AuthorityError::Proofs { .. })) => return Err(error),
+                Err(error) => {
+                    let reason = format!("allowed now, but not yet in the {} block: {error}", view.settings.grant.name());
+                    return Ok((current, Err(AuthorityError::Denied { reason })));
+                }
             }
         }
+        if let Some(kept) = self.witnesses.as_ref().filter(|_| gateway.is_ok() && query.operation != Operation::KmsServe) {
+            witnesses.into_iter().for_each(|witness| kept.keep(app, witness));
+        }
+        Ok((current, gateway))
     }
 
     pub(crate) fn about(&self, view: &ChainView) -> Result<About, AuthorityError> {
         let panel = self.panel(&view.settings)?;
-        let contract = self.contract(&panel, view, &view.view.head)?;
+        let mut contract = Contract::new(&panel, view, &view.view.head, Address::ZERO, None)?;
         let has_epochs = contract.version != Version::Plain;
         // It reverts while no root epoch is registered.
         let root = has_epochs.then(|| contract.read(&Kms::currentRootEpochCall)).transpose()?.flatten();
@@ -82,33 +81,66 @@ impl Chain {
 
     /// An app that is not registered is at epoch 0.
     pub(crate) fn app_epoch(&self, view: &ChainView, app_id: &AppId) -> Result<u32, AuthorityError> {
-        let call = Kms::currentAppEpochCall { app: app_id.0.into() };
-        self.panel(&view.settings)?.read(&view.view.head, view.settings.kms_contract.into(), &call)?.map_or(Ok(0), epoch)
+        let (panel, app) = (self.panel(&view.settings)?, app_id.0.into());
+        Contract::new(&panel, view, &view.view.head, app, None)?.read(&Kms::currentAppEpochCall { app })?.map_or(Ok(0), epoch)
     }
 }
 
-impl Contract<'_> {
-    fn read<C: SolCall>(&self, call: &C) -> Result<Option<C::Return>, AuthorityError> {
-        self.panel.read(self.block, self.address, call)
+/// The failure of a contract is a denial, so that an app cannot raise the alarm of an outage.
+fn denied(what: &str) -> AuthorityError {
+    AuthorityError::Denied { reason: printable(&format!("the contract {what}"), answer::TEXT_CHARS_MAX) }
+}
+
+impl<'a> Contract<'a> {
+    /// The version is found by a request about no app, so that no app's contract has a say in it.
+    fn new(panel: &'a Panel, view: &ChainView, block: &Block, app: Address, peer: Option<Peer<'a>>) -> Result<Self, AuthorityError> {
+        let (mut session, address) = (panel.session_for(block, app, peer), Address::from(view.settings.kms_contract));
+        let probes = [
+            (Version::Tickets, session.call(address, &Kms::authorizeAppCall::default())),
+            (Version::Epochs, session.call(address, &KmsWithoutTickets::authorizeAppCall::default())),
+        ];
+        for (version, probe) in probes {
+            match session.run(&probe)?.0 {
+                Outcome::Returned(data) if data.is_empty() => panel.require_contract(block, address)?,
+                Outcome::Reverted(data) if data.is_empty() => {}
+                _ => return Ok(Self { session, address, version, witness: None }),
+            }
+        }
+        Ok(Self { session, address, version: Version::Plain, witness: None })
     }
 
-    /// A call that may run an app's contract. Its failure is a denial, so that an app cannot raise the alarm of an outage.
-    fn ask<C: SolCall>(&self, call: &C) -> Result<C::Return, AuthorityError> {
-        let denied = |reason: String| AuthorityError::Denied { reason: printable(&reason, answer::TEXT_CHARS_MAX) };
-        match self.panel.run(self.block, Address::ZERO, self.address, &call.abi_encode())? {
-            Outcome::Returned(data) => {
-                C::abi_decode_returns(&data).map_err(|_| AuthorityError::Answer { expected: "a result in the ABI of DstackKms" })
-            }
-            Outcome::Reverted(data) => Err(denied(format!("the contract reverted: {}", revert_reason(&data)))),
-            Outcome::Failed => Err(denied("the contract ran out of gas, failed, or answered too much".to_owned())),
+    /// `None` if the function reverts or returns another type.
+    fn read<C: SolCall>(&mut self, call: &C) -> Result<Option<C::Return>, AuthorityError> {
+        match self.session.run(&self.session.call(self.address, call))?.0 {
+            Outcome::Returned(data) => Ok(C::abi_decode_returns(&data).ok()),
+            Outcome::Reverted(_) => Ok(None),
+            Outcome::Failed(what) => Err(denied(&what)),
         }
     }
 
-    fn gateway(&self) -> Result<String, AuthorityError> {
+    fn ask<C: SolCall>(&mut self, call: &C) -> Result<C::Return, AuthorityError> {
+        let call = self.session.call(self.address, call);
+        let (outcome, proof) = self.session.run(&call)?;
+        self.witness = Some(Witness { call, proof });
+        match outcome {
+            Outcome::Returned(data) => {
+                C::abi_decode_returns(&data).map_err(|_| AuthorityError::Answer { expected: "a result in the ABI of DstackKms" })
+            }
+            Outcome::Reverted(data) => Err(denied(&format!("reverted: {}", revert_reason(&data)))),
+            Outcome::Failed(what) => Err(denied(&what)),
+        }
+    }
+
+    /// The verdict of `isAppAllowed` or `isKmsAllowed`.
+    fn plain(&mut self, is_allowed: bool, reason: &str) -> Result<Verdict, AuthorityError> {
+        Ok((None, if is_allowed { Ok(self.gateway()?) } else { Err(answer::older_denial(reason)) }))
+    }
+
+    fn gateway(&mut self) -> Result<String, AuthorityError> {
         answer::gateway(self.read(&Kms::gatewayAppIdCall)?.ok_or(AuthorityError::Answer { expected: "a contract with gatewayAppId()" })?)
     }
 
-    fn decide(&self, query: &Query, api: Api) -> Result<Verdict, AuthorityError> {
+    fn decide(&mut self, query: &Query, api: Api) -> Result<Verdict, AuthorityError> {
         let version = if api == Api::BootAuth { Version::Plain } else { self.version };
         if query.launch_ticket_hash.is_some() && version != Version::Tickets {
             return Err(AuthorityError::Version { needed: FOR_TICKETS, got: "a function that would ignore the ticket".to_owned() });
@@ -120,7 +152,6 @@ impl Contract<'_> {
         }
         let Request { info, operation, requestedAppEpoch, requestedRootEpoch, teeVariant, .. } = request.clone();
         let older = RequestWithoutTicket { info: info.clone(), operation, requestedAppEpoch, requestedRootEpoch, teeVariant };
-        let plain = |allowed: bool, reason: &str| Ok((None, if allowed { Ok(self.gateway()?) } else { Err(answer::older_denial(reason)) }));
         let result = match (version, is_kms) {
             (Version::Tickets, false) => self.ask(&Kms::authorizeAppCall { request })?,
             (Version::Tickets, true) => self.ask(&Kms::authorizeKmsCall { request })?,
@@ -132,8 +163,8 @@ impl Contract<'_> {
                     got: "an older contract".to_owned(),
                 });
             }
-            (Version::Plain, false) => return self.ask(&Kms::isAppAllowedCall { info }).and_then(|it| plain(it.allowed, &it.reason)),
-            (Version::Plain, true) => return self.ask(&Kms::isKmsAllowedCall { info }).and_then(|it| plain(it.allowed, &it.reason)),
+            (Version::Plain, false) => return self.ask(&Kms::isAppAllowedCall { info }).and_then(|it| self.plain(it.allowed, &it.reason)),
+            (Version::Plain, true) => return self.ask(&Kms::isKmsAllowedCall { info }).and_then(|it| self.plain(it.allowed, &it.reason)),
         };
         let authorization = Authorization {
             authorized: result.authorized,

@@ -6,12 +6,12 @@ use std::ops::Range;
 use dstack_onchain::abi::{Manager, Ownable, Safe};
 use dstack_onchain::functions::{self, Role};
 use dstack_onchain::governance::{manager_code, managers_of};
-use dstack_onchain::{Address, B256, SolEvent as _};
+use dstack_onchain::{Address, B256, SolEvent as _, U256, keccak256};
 use dstack_protocol::chain::{Block, View};
 use serde_json::{Value, json};
 
-use super::panel::{Panel, at, prefixed};
-use super::provider::{Fault, bytes, unexpected};
+use super::panel::{Panel, prefixed};
+use super::provider::{Fault, bytes, list};
 use crate::error::AuthorityError;
 
 /// Limit on the requests for logs in one update. Providers commonly give 10,000 blocks at once, which makes a month of an OP-stack chain.
@@ -25,8 +25,6 @@ const LOOKUPS_MAX: usize = 2048;
 const FAILURES_MAX: usize = 4;
 /// Length of the part of a manager's creation code that is not deployed.
 const CONSTRUCTOR_BYTES: usize = 1225;
-/// The slot in which a proxy of ERC-1967 has the address of its code.
-const IMPLEMENTATION_SLOT: &str = "0x360894a13ba1a3210667c828492db98dca3e2076cc3735a920a3ca505d382bbc";
 /// The code of a key that has delegated to a contract (EIP-7702). The key still controls the account.
 const DELEGATED: [u8; 3] = [0xef, 0x01, 0x00];
 
@@ -82,7 +80,7 @@ impl Panel {
         if code.is_empty() || code.starts_with(&DELEGATED) {
             return Ok(Owner::Key(address));
         }
-        if manager_code().get(CONSTRUCTOR_BYTES..) == Some(&code) {
+        if manager_code().get(CONSTRUCTOR_BYTES..) == Some(&code[..]) {
             return Ok(Owner::Manager(address));
         }
         Ok(match self.read(block, address, &Safe::getThresholdCall)?.zip(self.read(block, address, &Safe::getOwnersCall)?) {
@@ -96,9 +94,9 @@ impl Panel {
     /// # Errors
     /// [`AuthorityError::Chain`].
     pub fn implementation(&self, block: &Block, contract: Address) -> Result<Address, AuthorityError> {
-        let request = ("eth_getStorageAt", json!([prefixed(contract), IMPLEMENTATION_SLOT, at(block)]));
-        let word: [u8; 32] = self.agreed(request, |answer| bytes(&answer?))?;
-        Ok(if word == [0; 32] { contract } else { Address::from_word(word.into()) })
+        // The slot of ERC-1967.
+        let word = self.slot(block, contract, U256::from_be_bytes(keccak256("eip1967.proxy.implementation").0) - U256::ONE)?;
+        Ok(if word.is_zero() { contract } else { Address::from_word(word.into()) })
     }
 
     /// `None` if the contract names no owner.
@@ -122,9 +120,6 @@ fn due_s(panel: &Panel, head: &Block, manager: Address, id: B256) -> Result<u64,
 type Log = (Vec<[u8; 32]>, Vec<u8>);
 
 fn logs(answer: Result<Value, Fault>) -> Result<Vec<Log>, Fault> {
-    fn list(value: Option<&Value>) -> Result<&Vec<Value>, Fault> {
-        value.and_then(Value::as_array).ok_or_else(|| unexpected("a list", value.unwrap_or(&Value::Null)))
-    }
     let log = |log: &Value| {
         Ok((list(log.get("topics"))?.iter().map(bytes).collect::<Result<_, _>>()?, bytes(log.get("data").unwrap_or(&Value::Null))?))
     };

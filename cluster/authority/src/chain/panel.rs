@@ -3,38 +3,22 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, mpsc};
 
-use dstack_onchain::{Address, SolCall};
+use dstack_onchain::Address;
 use dstack_protocol::chain::Block;
+use dstack_runtime::guard::THREAD_NAME_PREFIX;
 use serde_json::{Value, json};
 
-use super::provider::{Fault, Provider, bytes, lock, quantity};
+use super::proofs::Store;
+use super::provider::{Fault, Provider, lock, quantity};
 use crate::error::AuthorityError;
-
-/// Gas of one call, which bounds the work that a hostile contract causes.
-const GAS_MAX: u64 = 3_000_000;
-/// Longest data of a revert that is kept. Providers repeat it in their message, so a longer one exceeds the limit at only some.
-const REVERT_BYTES_MAX: usize = 4096;
-/// The words by which providers say that the contract stopped, in lower case and without spaces.
-const HALTS: [&str; 7] = ["outofgas", "evmerror", "invalidopcode", "invalidjump", "stackunderflow", "stacklimit", "gasuint64overflow"];
-
-/// The result of a call, which all honest providers agree on.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
-    Returned(Vec<u8>),
-    /// A contract without the function reverts with no data.
-    Reverted(Vec<u8>),
-    /// It ran out of gas, hit an invalid instruction, or answered too much.
-    Failed,
-}
 
 /// Providers of one chain, of which a quorum must agree.
 pub struct Panel {
     providers: Vec<Arc<Provider>>,
     pub(super) quorum: usize,
-    chain_id: u64,
+    pub(super) chain_id: u64,
+    pub(super) store: Arc<Store>,
 }
-
-pub(super) type Parse<T> = fn(Result<Value, Fault>) -> Result<T, Fault>;
 
 /// The answers to one request. The last thread to end judges the providers, so that a slow liar is named too.
 struct Round<T: PartialEq> {
@@ -59,27 +43,34 @@ impl<T: PartialEq> Drop for Round<T> {
 impl Panel {
     #[must_use]
     pub fn new(providers: Vec<Arc<Provider>>, quorum: usize, chain_id: u64) -> Self {
-        Self { providers, quorum, chain_id }
+        Self::sharing(providers, quorum, chain_id, Arc::default())
+    }
+
+    pub(super) fn sharing(providers: Vec<Arc<Provider>>, quorum: usize, chain_id: u64, store: Arc<Store>) -> Self {
+        Self { providers, quorum, chain_id, store }
     }
 
     /// Sends a request to every provider, and returns the answers as they come. A failure is a sentence that names the host.
     pub(super) fn ask<T: PartialEq + Clone + Send + 'static>(
         &self,
         (method, params): (&'static str, Value),
-        parse: Parse<T>,
+        parse: impl Fn(Result<Value, Fault>) -> Result<T, Fault> + Clone + Send + 'static,
         must_agree: bool,
     ) -> mpsc::Receiver<Result<T, String>> {
         let round = Arc::new(Round { quorum: must_agree.then_some(self.quorum), answers: Mutex::default() });
         let ((sender, answers), chain_id) = (mpsc::sync_channel(self.providers.len()), self.chain_id);
         for provider in &self.providers {
             let (provider, round, sender, params) = (Arc::clone(provider), Arc::clone(&round), sender.clone(), params.clone());
+            let parse = parse.clone();
             // Without a thread, the provider counts as silent.
-            let _ = std::thread::Builder::new().name("provider".to_owned()).spawn(move || {
+            let _ = std::thread::Builder::new().name(format!("{THREAD_NAME_PREFIX}provider")).spawn(move || {
                 provider.running.fetch_add(1, Ordering::AcqRel);
-                let answer = parse(provider.send_on(chain_id, method, &params));
+                let answer = provider.send_on(chain_id, method, &params);
                 provider.running.fetch_sub(1, Ordering::AcqRel);
+                let answer = parse(answer);
                 match &answer {
                     Ok(value) => lock(&round.answers).push((Arc::clone(&provider), value.clone())),
+                    Err(fault @ Fault::Disproved(_)) => provider.note("deviates", Some(fault.to_string())),
                     Err(fault) => provider.note("error", Some(fault.to_string())),
                 }
                 let _ = sender.send(answer.map_err(|fault| format!("{} {fault}", provider.host())));
@@ -92,7 +83,7 @@ impl Panel {
     pub(super) fn agreed<T: PartialEq + Clone + Send + 'static>(
         &self,
         request: (&'static str, Value),
-        parse: Parse<T>,
+        parse: fn(Result<Value, Fault>) -> Result<T, Fault>,
     ) -> Result<T, AuthorityError> {
         let (method, mut values, mut faults) = (request.0, Vec::new(), Vec::new());
         for answer in self.ask(request, parse, true) {
@@ -110,45 +101,6 @@ impl Panel {
 
     pub(super) fn no_quorum(&self, method: &str, faults: &[String]) -> AuthorityError {
         AuthorityError::Chain(format!("fewer than {} providers agree on {method}: {}", self.quorum, faults.join("; ")))
-    }
-
-    /// Runs a call in the state after `block`, without changing it.
-    ///
-    /// # Errors
-    /// [`AuthorityError::Chain`] if no quorum agrees.
-    pub fn run(&self, block: &Block, from: Address, to: Address, data: &[u8]) -> Result<Outcome, AuthorityError> {
-        let call = json!({"from": prefixed(from), "to": prefixed(to), "gas": format!("{GAS_MAX:#x}"), "data": prefixed(data)});
-        self.agreed(("eth_call", json!([call, at(block)])), |answer| match answer {
-            Ok(result) => bytes(&result).map(Outcome::Returned),
-            Err(Fault::TooLarge) => Ok(Outcome::Failed),
-            Err(Fault::Error { message, data }) if message.to_lowercase().contains("revert") => {
-                let data: Vec<u8> = data.map_or(Ok(Vec::new()), |data| bytes(&data.into()))?;
-                Ok(if data.len() > REVERT_BYTES_MAX { Outcome::Failed } else { Outcome::Reverted(data) })
-            }
-            Err(Fault::Error { message, .. }) if HALTS.iter().any(|halt| message.to_lowercase().replace(' ', "").contains(halt)) => {
-                Ok(Outcome::Failed)
-            }
-            Err(fault) => Err(fault),
-        })
-    }
-
-    /// The result of a function, or `None` if the contract has none that succeeds and returns that type.
-    ///
-    /// # Errors
-    /// As [`Self::run`].
-    pub fn read<C: SolCall>(&self, block: &Block, to: Address, call: &C) -> Result<Option<C::Return>, AuthorityError> {
-        Ok(match self.run(block, Address::ZERO, to, &call.abi_encode())? {
-            Outcome::Returned(data) => C::abi_decode_returns(&data).ok(),
-            Outcome::Reverted(_) | Outcome::Failed => None,
-        })
-    }
-
-    /// The code at an address; a plain key has none.
-    ///
-    /// # Errors
-    /// As [`Self::run`].
-    pub fn code(&self, block: &Block, address: Address) -> Result<Vec<u8>, AuthorityError> {
-        self.agreed(("eth_getCode", json!([prefixed(address), at(block)])), |answer| bytes(&answer?))
     }
 
     /// Whether the transaction with this hash has succeeded.

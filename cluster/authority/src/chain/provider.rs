@@ -5,7 +5,7 @@
 use std::fmt;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dstack_http::{Client, Config, Destinations, HeaderValue, HttpError, Uri};
@@ -22,6 +22,7 @@ const ANSWER_BYTES_MAX: u64 = 1024 * 1024;
 const LOGS_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Limit on the requests that wait for one provider, and so on the threads that a silent one holds. Guests' calls get half of it.
 const RUNNING_MAX: usize = 256;
+const FOR_CALLS: [&str; 3] = ["eth_getProof", "eth_getCode", "eth_createAccessList"];
 /// Longest pause that `Retry-After` can ask for, seconds.
 const PAUSE_S_MAX: u64 = 30;
 const SHOWN_CHARS: usize = 120;
@@ -30,7 +31,7 @@ const SHOWN_CHARS: usize = 120;
 #[derive(Clone, PartialEq, Eq)]
 pub struct ProviderUrl {
     host: String,
-    url: String,
+    url: Arc<SecretBytes>,
 }
 
 impl FromStr for ProviderUrl {
@@ -43,8 +44,8 @@ impl FromStr for ProviderUrl {
         match uri.as_ref().filter(|_| host_is_well_formed(&host)).map(|uri| (uri.scheme_str(), uri.authority())) {
             None => wrong("a provider's URL needs https and a host"),
             Some((_, Some(authority))) if authority.as_str().contains('@') => wrong("names a user; give a token instead"),
-            Some((Some("https"), _)) => Ok(Self { host, url: url.to_owned() }),
-            Some((Some("http"), _)) if is_loopback_host(&host) => Ok(Self { host, url: url.to_owned() }),
+            Some((Some("https"), _)) => Ok(Self { host, url: Arc::new(SecretBytes::take(url.into())) }),
+            Some((Some("http"), _)) if is_loopback_host(&host) => Ok(Self { host, url: Arc::new(SecretBytes::take(url.into())) }),
             Some(_) => wrong("http only to this machine's own addresses, else anybody on the way could say yes; use https"),
         }
     }
@@ -65,20 +66,18 @@ impl Serialize for ProviderUrl {
 /// Why a request has no result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// The provider answered with an error, which is also how it reports a contract's revert.
-    Error {
-        message: String,
-        data: Option<String>,
-    },
-    TooLarge,
+    /// The message of a JSON-RPC error.
+    Error(String),
+    /// Its proof or code does not have the hashes that the state root commits to.
+    Disproved(String),
     Other(String),
 }
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Error { message, .. } => write!(f, "answered the error \"{message}\""),
-            Self::TooLarge => f.write_str("answered more than 1 MiB"),
+            Self::Error(message) => write!(f, "answered the error \"{message}\""),
+            Self::Disproved(what) => write!(f, "contradicted the state root, and gave {what}"),
             Self::Other(what) => f.write_str(what),
         }
     }
@@ -90,7 +89,7 @@ pub struct Standing {
     pub host: String,
     /// What was wrong with its last answer.
     pub problem: Option<String>,
-    /// Number of its answers that contradicted a quorum.
+    /// Number of its answers that contradicted a quorum or a state root.
     pub deviations: u64,
 }
 
@@ -148,7 +147,7 @@ impl Provider {
 
     /// Sends a request once the provider has said that it serves this chain.
     pub(super) fn send_on(&self, chain_id: u64, method: &str, params: &Value) -> Result<Value, Fault> {
-        if self.running.load(Ordering::Acquire) > if method == "eth_call" { RUNNING_MAX / 2 } else { RUNNING_MAX } {
+        if self.running.load(Ordering::Acquire) > if FOR_CALLS.contains(&method) { RUNNING_MAX / 2 } else { RUNNING_MAX } {
             return Err(Fault::Other("has too many requests open".to_owned()));
         }
         if self.chain_id.load(Ordering::Acquire) != chain_id {
@@ -169,12 +168,13 @@ impl Provider {
         }
         let token: Option<HeaderValue> = self.token.as_ref().and_then(bearer);
         let body = json!({"jsonrpc": "2.0", "id": 1, "method": method, "params": params}).to_string();
+        let bytes_max = if method == "eth_getLogs" { LOGS_BYTES_MAX } else { ANSWER_BYTES_MAX };
         let failed = |error: HttpError| match error {
-            HttpError::TooLarge => Fault::TooLarge,
+            HttpError::TooLarge => Fault::Other(format!("answered more than {} MiB", bytes_max >> 20)),
             HttpError::Timeout => Fault::Other("did not answer in time".to_owned()),
             other => Fault::Other(format!("is unreachable: {}", self.shown(&other.to_string()))),
         };
-        let post = || self.client.post_json(&self.url.url, token.clone(), body.as_bytes());
+        let post = || self.url.url.expose(|url| self.client.post_json(&String::from_utf8_lossy(url), token.clone(), body.as_bytes()));
         // The provider may have closed a connection that was kept.
         let answer = post().or_else(|error| if error == HttpError::Timeout { Err(error) } else { post() }).map_err(failed)?;
         let status = answer.status();
@@ -183,11 +183,9 @@ impl Provider {
             *lock(&self.paused_until) = Some(Instant::now() + Duration::from_secs(PAUSE_S_MAX.min(pause_s)));
             return Err(limited());
         }
-        let bytes_max = if method == "eth_getLogs" { LOGS_BYTES_MAX } else { ANSWER_BYTES_MAX };
         let mut answer: Value = serde_json::from_slice(&answer.read_body(bytes_max).map_err(failed)?).unwrap_or_default();
-        let text = |path| answer.pointer(path).and_then(Value::as_str);
-        if let Some(message) = text("/error/message") {
-            return Err(Fault::Error { message: self.shown(message), data: text("/error/data").map(str::to_owned) });
+        if let Some(message) = answer.pointer("/error/message").and_then(Value::as_str) {
+            return Err(Fault::Error(self.shown(message)));
         }
         match answer.get_mut("result").filter(|_| status == 200).map(Value::take) {
             Some(Value::Null) => Err(Fault::Other(format!("answered null to {method}: it is behind, or has pruned the block"))),
@@ -198,9 +196,12 @@ impl Provider {
 
     /// A provider's text without the secrets that it may quote.
     fn shown(&self, text: &str) -> String {
-        let keys = self.url.url.split(['/', '?', '&', '=']).skip(3).filter(|part| part.len() >= 8);
-        let text = keys.fold(text.to_owned(), |text, key| text.replace(key, "…"));
-        let without = |token: &SecretBytes| token.expose(|token| text.replace(&*String::from_utf8_lossy(token), "…"));
+        let hide = |text: String, secret: &[u8]| text.replace(&*String::from_utf8_lossy(secret), "…");
+        let text = self
+            .url
+            .url
+            .expose(|url| url.split(|byte| b"/?&=".contains(byte)).skip(3).filter(|part| part.len() >= 8).fold(text.to_owned(), hide));
+        let without = |token: &SecretBytes| token.expose(|token| hide(text.clone(), token));
         printable(&self.token.as_ref().map_or_else(|| text.clone(), without), SHOWN_CHARS)
     }
 
@@ -222,6 +223,10 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 pub(super) fn unexpected(expected: &str, got: &Value) -> Fault {
     Fault::Other(format!("answered {} in place of {expected}", printable(&got.to_string(), 40)))
+}
+
+pub(super) fn list(value: Option<&Value>) -> Result<&Vec<Value>, Fault> {
+    value.and_then(Value::as_array).ok_or_else(|| unexpected("a list", value.unwrap_or(&Value::Null)))
 }
 
 /// Reads `0x` and hex digits without leading zeros.

@@ -16,9 +16,9 @@ use dstack_protocol::collateral::MissingCollateral;
 use dstack_protocol::limits::FRAME_BYTES_MAX;
 use dstack_protocol::rpc::{
     PATH_PEER_APP_EPOCH, PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD,
-    PATH_PEER_MONO, PATH_PEER_PARTIAL, PATH_PEER_REACH, PATH_PEER_RETIRE, PATH_PEER_ROSTER, PATH_PEER_SIGN_COMMIT, PATH_PEER_SIGN_PAIR,
-    PATH_PEER_SIGN_PAIR_DONE, PATH_PEER_SIGN_ROUND, PATH_PEER_SIGN_RUN, PATH_PEER_SIGN_SETUP, PATH_PEER_SIGN_SHARE, PATH_PEER_UNPROVEN,
-    PATH_PEER_VIEW, PATH_PEER_WANTS,
+    PATH_PEER_MONO, PATH_PEER_PARTIAL, PATH_PEER_PROOFS, PATH_PEER_REACH, PATH_PEER_RETIRE, PATH_PEER_ROSTER, PATH_PEER_SIGN_COMMIT,
+    PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_PAIR_DONE, PATH_PEER_SIGN_ROUND, PATH_PEER_SIGN_RUN, PATH_PEER_SIGN_SETUP, PATH_PEER_SIGN_SHARE,
+    PATH_PEER_UNPROVEN, PATH_PEER_VIEW, PATH_PEER_WANTS,
 };
 use dstack_protocol::{Refusal, RefusalCode, Wire};
 use dstack_raft::peers;
@@ -50,6 +50,7 @@ pub(crate) fn router(services: Arc<Services>) -> Router {
         .route(PATH_PEER_RETIRE, post(member))
         .route(PATH_PEER_APP_EPOCH, post(member))
         .route(PATH_PEER_VIEW, post(member))
+        .route(PATH_PEER_PROOFS, post(member))
         .route(PATH_PEER_WANTS, post(wants))
         .route(PATH_PEER_SIGN_SETUP, post(member))
         .route(PATH_PEER_SIGN_PAIR, post(member))

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use dstack_actors::authority::OsImages;
-use dstack_authority::chain::{Chain, ProviderUrl};
+use dstack_authority::chain::{Chain, ProviderUrl, Witnesses};
 use dstack_authority::{Api, Authority, LEASE_MAX, Settings};
 use dstack_protocol::limits::SEAT_HOSTS_MAX;
 use dstack_secret::SecretBytes;
@@ -33,6 +33,8 @@ pub(crate) struct RawAuthority {
     providers: Vec<ProviderUrl>,
     #[serde(default)]
     token_files: Vec<PathBuf>,
+    #[serde(default = "default_witnesses_mb")]
+    witnesses_mb: u32,
     #[serde(default)]
     api: Api,
     #[serde(default)]
@@ -65,6 +67,10 @@ fn urls<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<ProviderUrl>, D
     texts.iter().map(|text| text.parse().map_err(D::Error::custom)).collect()
 }
 
+const fn default_witnesses_mb() -> u32 {
+    1024
+}
+
 const fn default_timeout_ms() -> u64 {
     2000
 }
@@ -81,6 +87,8 @@ pub(crate) struct AuthorityConfig {
     providers: Vec<ProviderUrl>,
     /// None, or one for each provider. An empty path stands for no token.
     token_files: Vec<PathBuf>,
+    /// Room for the witnesses of approvals, MiB. With 0 none are kept.
+    witnesses_mb: u32,
     api: Api,
     /// Whether the authority is asked about this node too.
     pub(crate) self_check: bool,
@@ -100,6 +108,7 @@ impl AuthorityConfig {
             url,
             providers,
             token_files,
+            witnesses_mb,
             api,
             self_check,
             timeout_ms,
@@ -140,7 +149,8 @@ impl AuthorityConfig {
             bail!("authority.lease_s: 1 to {}, got {lease_s}", LEASE_MAX.as_secs());
         }
         let (timeout, lease) = (Duration::from_millis(timeout_ms), Duration::from_secs(lease_s));
-        let config = Self { url, providers, token_files, api, self_check, timeout, lease, token_file, ca_file, plain_http, os_images };
+        let config =
+            Self { url, providers, token_files, witnesses_mb, api, self_check, timeout, lease, token_file, ca_file, plain_http, os_images };
         Authority::new(config.settings(None, Vec::new())).map_err(|error| anyhow::anyhow!("authority.url: {error}"))?;
         Chain::new(config.providers.iter().map(|url| (url.clone(), None)), timeout)
             .map_err(|error| anyhow::anyhow!("authority.providers: {error}"))?;
@@ -168,14 +178,15 @@ impl AuthorityConfig {
     ///
     /// # Errors
     /// A file is unreadable or invalid.
-    pub(crate) fn open(&self) -> anyhow::Result<Authority> {
+    pub(crate) fn open(&self, data_dir: &Path) -> anyhow::Result<Authority> {
         let tokens = self.token_files.iter().map(|path| (!path.as_os_str().is_empty()).then(|| token(path)).transpose());
         let mut tokens = tokens.collect::<Result<Vec<_>, _>>().context("authority.token_files")?.into_iter();
         let chain = Chain::new(self.providers.iter().map(|url| (url.clone(), tokens.next().flatten())), self.timeout)?;
+        let witnesses = (self.witnesses_mb > 0).then(|| Witnesses::open(data_dir, u64::from(self.witnesses_mb) << 20));
         let token = self.token_file.as_deref().map(token).transpose().context("authority.token_file")?;
         let roots = self.ca_file.as_deref().map(roots).transpose().context("authority.ca_file")?;
         let authority = Authority::new(self.settings(token, roots.unwrap_or_default())).context("authority.url")?;
-        Ok(if self.providers.is_empty() { authority } else { authority.with_chain(chain) })
+        Ok(if self.providers.is_empty() { authority } else { authority.with_chain(chain.with_witnesses(witnesses)) })
     }
 }
 
@@ -243,6 +254,7 @@ mod tests {
             url: Some("http://127.0.0.1:1".into()),
             providers: Vec::new(),
             token_files: Vec::new(),
+            witnesses_mb: 0,
             api: Api::Auto,
             self_check: None,
             timeout_ms: 2000,
@@ -263,10 +275,10 @@ mod tests {
             std::fs::write(&path, content).unwrap();
             Some(path)
         };
-        assert!(config(None, None).open().is_ok());
-        assert!(config(file("token", "of-the-cluster\n"), None).open().is_ok());
+        assert!(config(None, None).open(dir.path()).is_ok());
+        assert!(config(file("token", "of-the-cluster\n"), None).open(dir.path()).is_ok());
         let certificate = rcgen::generate_simple_self_signed(vec!["auth.example".to_owned()]).unwrap().cert.pem();
-        assert!(config(None, file("ca", &certificate)).open().is_ok());
+        assert!(config(None, file("ca", &certificate)).open(dir.path()).is_ok());
         for (token, ca, names) in [
             (Some(dir.path().join("absent")), None, "token_file"),
             (file("empty", "\n"), None, "token_file"),
@@ -275,7 +287,7 @@ mod tests {
             (None, file("none", "no pem"), "ca_file"),
             (None, file("cut", certificate.get(..200).unwrap()), "ca_file"),
         ] {
-            let Err(error) = config(token, ca).open() else { panic!("{names}") };
+            let Err(error) = config(token, ca).open(dir.path()) else { panic!("{names}") };
             let error = format!("{error:#}");
             assert!(error.contains(names) && !error.contains("of-the-cluster"), "{error}");
         }

@@ -13,12 +13,11 @@ use dstack_runtime::telemetry::eprint_line;
 
 use crate::adapters::trust::{self, Trust};
 use crate::config::Config;
-use crate::config::authority::AuthorityConfig;
 
 /// Opens every file as a start would. A missing device is only a warning, so that a configuration can be checked on another machine.
 pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
     if !config.forming.is_empty() {
-        return config.authority.as_ref().map(AuthorityConfig::open).transpose().map(drop);
+        return config.authority.as_ref().map(|authority| authority.open(&config.data_dir)).transpose().map(drop);
     }
     let clock = SystemClock::new();
     let now = clock.now();
@@ -29,7 +28,7 @@ pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
             config.seat
         ));
     }
-    config.authority.as_ref().map(AuthorityConfig::open).transpose()?;
+    config.authority.as_ref().map(|authority| authority.open(&config.data_dir)).transpose()?;
     if config.data_dir.exists() {
         std::fs::read_dir(&config.data_dir).with_context(|| format!("node.data_dir: cannot list {}", config.data_dir.display()))?;
     }

@@ -36,7 +36,6 @@ use crate::adapters::peers::PeerNodes;
 use crate::adapters::trust::Trust;
 use crate::audit::upkeep::Upkeep;
 use crate::config::Config;
-use crate::config::authority::AuthorityConfig;
 use crate::dstack::{By, Consent};
 use crate::services::{Member, Services};
 use crate::tasks::peer_addresses::PeerAddresses;
@@ -119,7 +118,7 @@ async fn live(
     let trust = Trust::load(config, definition, Arc::clone(&now))?;
     let address = trust.known.get().grant(config.seat).map(|grant| grant.address.clone());
     info!(cluster_id = %definition.cluster_id(), node_id = config.seat.0, address, "node starts");
-    let authority = config.authority.as_ref().map(AuthorityConfig::open).transpose()?;
+    let authority = config.authority.as_ref().map(|authority| authority.open(&config.data_dir)).transpose()?;
 
     let evidence = identity.evidence();
     let lifetime = Duration::from_secs(config.certificate_lifetime_s);

@@ -6,10 +6,12 @@ use std::time::{Duration, Instant};
 
 use dstack_onchain::functions::encode;
 use dstack_onchain::transaction::{Call, safe_batch};
-use dstack_protocol::RefusalCode;
+use dstack_onchain::witness::{FOLDER, Witness};
+use dstack_protocol::codec::Reader;
+use dstack_protocol::{RefusalCode, Wire as _};
 use dstack_testkit::chain::{Anvil, CHAIN_ID, Contracts, FIRST_KEY, HOSTS, Relay, Safe, kit};
 use dstack_testkit::cluster::process::outcome;
-use dstack_testkit::cluster::{Binaries, Cluster, ClusterSpec, MachineKind, value};
+use dstack_testkit::cluster::{Binaries, Cluster, ClusterSpec, ENDING, FORMING, MachineKind, value};
 use dstack_testkit::guest_image;
 use futures::StreamExt as _;
 use serde_json::{Value, json};
@@ -184,6 +186,14 @@ impl World {
         })
     }
 
+    /// Sends requests to `seat` until its metric is above zero, and returns the value.
+    fn counted(&mut self, seat: u16, metric: &str) -> f64 {
+        soon(metric, || {
+            let _any = self.runtime.block_on(self.release(seat));
+            self.cluster.node(seat).metric(metric).ok().filter(|value| *value > 0.0).ok_or_else(String::new)
+        })
+    }
+
     fn status(&mut self, seat: u16, pointer: &str) -> Value {
         self.cluster.node(seat).status().unwrap().pointer(pointer).cloned().unwrap_or_default()
     }
@@ -274,32 +284,32 @@ fn the_chain_decides_and_no_provider_or_node_can_overrule_it() {
     let last = w.last_keys(|| list("remove"));
     assert!(last.iter().all(|after| *after <= Duration::from_secs(7)), "{last:?}");
 
-    // All providers of node 1 answer its calls from the block in which the guest was allowed.
-    for relay in &own {
-        let before = allowed_at["hash"].clone();
-        relay.behave(move |mut request, ask| {
-            request.pointer_mut("/params/1/blockHash").into_iter().for_each(|hash| *hash = before.clone());
-            (200, ask(&request))
-        });
-    }
+    // All providers of node 1 give it the state of the block in which the guest was allowed. That deceives it no more than silence.
+    own.iter().for_each(|relay| relay.prove_at(allowed_at["hash"].clone()));
     let approvals = |w: &mut World| w.cluster.node(1).metric("kms_actors_authority_total{outcome=\"yes\"}").unwrap();
     let before = approvals(&mut w);
-    soon("the deceived node's approval", || {
-        assert_eq!(w.refused(1, "Compose hash not allowed"), None);
-        (approvals(&mut w) > before).then_some(()).ok_or_else(String::new)
+    o.anvil.rpc.send(o.contracts.kms, "setGatewayAppId(string)", &["changed"]).unwrap();
+    soon("its refusal of the proofs", || {
+        // The client goes on to the other nodes.
+        assert_eq!((w.refused(1, "Compose hash not allowed"), approvals(&mut w)), (None, before));
+        w.cluster.node(1).log_text().contains("contradicted the state root").then_some(()).ok_or_else(String::new)
     });
 
-    // They show it other blocks, and one provider of the others lies too. Nodes 2 and 3 serve by the true chain.
+    // Node 1 judges by the proofs of the coordinator, and so serves in place of node 3.
     list("add");
+    w.cluster.node(3).terminate(ENDING).unwrap();
+    w.served(2);
+    assert!(approvals(&mut w) > before);
+    w.cluster.node(3).start().unwrap();
+    w.cluster.wait_ready(FORMING).unwrap();
+
+    // Its providers show it other blocks, and one provider of the others lies too. Nodes 2 and 3 serve by the true chain.
     own.iter()
         .chain(&shared[..1])
         .for_each(|relay| relay.falsify("eth_getBlockByNumber", "/result/stateRoot", json!(format!("0x{OTHER}"))));
     w.served(2);
-    soon("the alarm of node 1", || {
-        let _refused = w.runtime.block_on(w.release(1));
-        w.cluster.node(1).metric("kms_actors_chain_views_total{outcome=\"CHAIN_REWRITTEN\"}").map_err(|error| error.to_string())
-    });
-    assert!(w.cluster.node(2).metric("kms_authority_provider_total{host=\"127.0.0.1\",outcome=\"deviates\"}").unwrap() >= 1.0);
+    w.counted(1, "kms_actors_chain_views_total{outcome=\"CHAIN_REWRITTEN\"}");
+    w.counted(2, "kms_authority_provider_total{host=\"127.0.0.1\",outcome=\"deviates\"}");
     o.shows(&format!("show --genesis {genesis}"), "(outvoted ");
     own.iter().chain(&shared).for_each(Relay::be_honest);
 
@@ -317,8 +327,8 @@ fn the_chain_decides_and_no_provider_or_node_can_overrule_it() {
     eprintln!("the last request with keys began {last_key:?} after the freeze");
     assert!(last_key.is_none_or(|after| after <= Duration::from_secs(30)));
     own.iter().chain(&shared).for_each(Relay::be_honest);
-    let waiting = |w: &mut World| w.cluster.node(3).metric("kms_authority_waiting_calls{function=\"addOsImageHashAtEpochs\"}");
-    assert_eq!(soon("the metric of the waiting call", || waiting(&mut w).map_err(|error| error.to_string())), 1.0);
+    let waiting = "kms_authority_waiting_calls{function=\"addOsImageHashAtEpochs\"}";
+    assert_eq!(w.counted(3, waiting), 1.0);
 
     // The chain replaces its newest block, and then its settled one.
     w.served(2);
@@ -339,4 +349,35 @@ fn the_chain_decides_and_no_provider_or_node_can_overrule_it() {
     let silent = Instant::now();
     assert!(w.refused(3, "CHAIN_STALE").is_none_or(|at| at <= silent + Duration::from_secs(5)));
     crate::releases::audit_verifies(&mut w.cluster);
+    the_audit_repeats_approvals(&mut w, &format!("allowed compose {hash} on OS image {IMAGE}, in blocks "));
+}
+
+fn the_audit_repeats_approvals(w: &mut World, guest: &str) {
+    let folders = [1, 2, 3].map(|seat| w.cluster.node(seat).data_dir().join(FOLDER));
+    let data = w.cluster.node(2).data_dir();
+    let verify = |words: &[&str]| {
+        let mut command = w.cluster.with_genesis(["audit", "verify"]).unwrap();
+        let (status, out, errors) = outcome(command.arg("--data").arg(&data).args(words)).unwrap();
+        if status.success() { Ok(out) } else { Err(errors) }
+    };
+    assert!(soon("the audit", || verify(&["--chain"])).contains(guest));
+    let all = folders.each_ref().map(|folder| folder.display().to_string()).join(",");
+    let report: Value = serde_json::from_str(&soon("the audit", || verify(&["--json", "--chain", &all]))).unwrap();
+    let app = &report["chain"]["apps"][hex::encode(w.workload.app_id.0)];
+    eprintln!("{}", report["chain"]);
+    let [releases, without] = ["releases", "releases_without_witness"].map(|name| app[name].as_u64().unwrap());
+    assert!(without * 2 < releases, "{app}");
+
+    // A node makes up a witness: it has true proofs under a block that no view has, or lacks a proof.
+    let file = std::fs::read(std::fs::read_dir(&folders[1]).unwrap().next().unwrap().unwrap().path()).unwrap();
+    let true_one = Witness::decode(Reader::new(&file).lp4("witness", Witness::BYTES_MAX).unwrap()).unwrap();
+    let (mut elsewhere, forged) = (true_one.clone(), tempfile::tempdir().unwrap());
+    elsewhere.call.block.hash = [7; 32];
+    let unproven = Witness { proof: Default::default(), ..true_one };
+    assert!(verify(&["--chain", &forged.path().display().to_string()]).unwrap_err().contains("there is no file of witnesses"));
+    for (witness, sentence) in [(elsewhere, "the log has no view of block"), (unproven, "no proof of the account")] {
+        std::fs::write(forged.path().join("forged.witness"), witness.entry()).unwrap();
+        let said = verify(&["--chain", &forged.path().display().to_string()]).unwrap_err();
+        assert!(said.contains(sentence), "{said}");
+    }
 }

@@ -50,6 +50,11 @@ impl Replay {
 
     /// Verifies the next record, and the heads that end at it. False at the end of the log.
     pub(super) fn step(&mut self) -> Result<bool, Failure> {
+        self.step_with(|_, _, _| ())
+    }
+
+    /// As [`Self::step`], and shows `each` the record and its body once they are verified.
+    pub(super) fn step_with(&mut self, each: impl FnOnce(&LogVerifier, &[u8], &[u8])) -> Result<bool, Failure> {
         let pos = self.verifier.size();
         let mut found: Option<Vec<u8>> = None;
         for source in &mut self.sources {
@@ -69,6 +74,7 @@ impl Replay {
         }
         let (record, body) = split(&bytes).map_err(|error| Failure::wrong(format!("entry {pos}: {error}"), OTHER_COPY))?;
         self.verifier.push(record, Some(body)).map_err(|error| broken(&error))?;
+        each(&self.verifier, record, body);
         self.progress.show(|| format!("the verification of the log, at record {pos}"));
         Ok(true)
     }

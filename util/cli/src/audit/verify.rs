@@ -10,6 +10,7 @@ use dstack_audit::LogReport;
 use serde_json::json;
 
 use super::replay::{self, Replay};
+use super::witnesses::{Findings, Witnesses};
 use crate::context::GenesisArgument;
 use crate::failure::{CommandResult, Failure};
 use crate::landmark::LANDMARK_FILE;
@@ -19,7 +20,8 @@ pub(super) const HELP: &str =
 lacks records; with both options the archive supplies them, and the two must agree wherever both have a record.
 
 Examples: dstack audit verify --genesis cluster --archive archive
-          dstack audit verify --genesis cluster --data /var/lib/dstack-kms";
+          dstack audit verify --genesis cluster --data /var/lib/dstack-kms
+          dstack audit verify --genesis cluster --archive archive --chain one/witnesses,two/witnesses";
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -29,6 +31,9 @@ pub(crate) struct Arguments {
     /// Folder that `audit archive` wrote.
     #[arg(long)]
     archive: Option<PathBuf>,
+    /// Repeat the contract's approvals from these folders of witnesses [default: those in --data]
+    #[arg(long, value_name = "FOLDER", num_args = 0..=1, value_delimiter = ',')]
+    chain: Option<Vec<PathBuf>>,
     #[command(flatten)]
     genesis: GenesisArgument,
     /// Print JSON.
@@ -40,7 +45,8 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
     let folder = arguments.genesis.folder()?;
     let founders = replay::remembered_founders(&folder)?;
     let mut replay = Replay::new(&folder, arguments.archive.as_deref(), arguments.data.as_deref())?;
-    while replay.step()? {}
+    let mut witnesses = arguments.chain.as_ref().map(|dirs| Witnesses::repeat(&folder, dirs, arguments.data.as_deref())).transpose()?;
+    while replay.step_with(|verifier, record, body| witnesses.iter_mut().for_each(|witnesses| witnesses.follow(verifier, record, body)))? {}
     founders.iter().try_for_each(|founders| replay::check_founders(&replay.verifier, founders))?;
     let start = replay.start;
     let (report, torn_bytes) = replay.finish()?;
@@ -48,7 +54,8 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
         let what = format!("the archive goes on after its last cosigned tree head, of size {}", report.certified_size);
         return Err(Failure::wrong(what, "it was interrupted or its end is damaged; `dstack audit archive` completes it"));
     }
-    let mut text = print(&report, torn_bytes, founders.is_some(), arguments.json);
+    let findings = witnesses.map(Witnesses::finish).transpose()?;
+    let mut text = print(&report, torn_bytes, founders.is_some(), findings.as_ref(), arguments.json);
     if start > 0 && !arguments.json {
         text += &format!(
             "note: the first {start} records precede the recovery; verify them on an old disk or archive, with the old genesis folder\n"
@@ -57,19 +64,20 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
     Ok(text)
 }
 
-fn print(report: &LogReport, torn_bytes: u64, is_anchored: bool, as_json: bool) -> String {
+fn print(report: &LogReport, torn_bytes: u64, is_anchored: bool, chain: Option<&Findings>, as_json: bool) -> String {
     let root = hex::encode(report.log_root);
     if as_json {
         let table = |rows: &BTreeMap<&'static str, (u64, u64)>| -> serde_json::Map<String, serde_json::Value> {
             rows.iter().map(|(name, (applied, rejected))| ((*name).to_owned(), json!({"applied": applied, "rejected": rejected}))).collect()
         };
-        let object = json!({
+        let mut object = json!({
             "result": "ok", "size": report.size, "log_root": root, "log_time_unix_ms": report.log_time.0, "epoch": report.epoch.0,
             "members_version": report.members_version, "certificates": report.certificates, "certified_size": report.certified_size,
             "bodies_missing": report.bodies_missing, "torn_tail_bytes": torn_bytes, "kinds": table(&report.kinds),
             "intents": table(&report.intents), "founders_compared": is_anchored,
             "combined": report.combined.iter().map(|(node, count)| (node.to_string(), json!(count))).collect::<serde_json::Map<_, _>>(),
         });
+        object.as_object_mut().into_iter().zip(chain).for_each(|(object, chain)| _ = object.insert("chain".to_owned(), json!(chain)));
         return format!("{object}\n");
     }
     let mut out = format!("log of {} records holds\n  root            {root}\n", report.size);
@@ -84,6 +92,7 @@ fn print(report: &LogReport, torn_bytes: u64, is_anchored: bool, as_json: bool) 
     for (node, count) in &report.combined {
         out += &format!("    node {node:<8} combined {count} itself, under its signature\n");
     }
+    out.extend(chain.map(Findings::lines));
     let alone = report.size.saturating_sub(report.certified_size);
     if alone > 0 {
         out += &format!("note: the last {alone} records rest on this node alone\n");

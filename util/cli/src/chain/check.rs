@@ -8,11 +8,13 @@ use dstack_onchain::Address;
 use dstack_protocol::chain::Grant;
 use dstack_protocol::printable::line;
 use dstack_runtime::clock::{Clock as _, SystemClock};
-use serde_json::json;
 
 use super::reading::{Reading, chain_of};
 use crate::failure::{CommandResult, Failure};
 use crate::table::table;
+
+/// Number of blocks before the newest whose state a provider must prove.
+const PROOF_WINDOW: u64 = 8;
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -27,14 +29,14 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
     for provider in reading.chain.providers() {
         let row = examine(&reading, provider).unwrap_or_else(|error| {
             faults.push(line(&error.to_string()));
-            ["unfit", "-", "-", "-", "-"].map(str::to_owned)
+            ["unfit", "-", "-", "-"].map(str::to_owned)
         });
-        let [state, block, time, finalized, proofs] = row;
-        rows.push([provider.host().to_owned(), state, block, time, finalized, proofs]);
+        let [state, block, time, finalized] = row;
+        rows.push([provider.host().to_owned(), state, block, time, finalized]);
     }
     let (head, now_s) = (reading.view.head, SystemClock::new().now().0 / 1000);
     let mut out = format!("chain_id={} block={} age_s={}\n", reading.chain_id, head.number, now_s.saturating_sub(head.time));
-    out += &table(["HOST", "STATE", "BLOCK", "CALL", "FINALIZED STATE", "PROOFS"], rows);
+    out += &table(["HOST", "STATE", "BLOCK", "PROOF", "FINALIZED STATE"], rows);
     if reading.chain.providers().len() < 3 {
         out += "warning: with fewer than three providers, one of them can stop a node or deceive it\n";
     }
@@ -44,19 +46,15 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
     }
 }
 
-/// A node needs equal blocks, and calls by block hash. Only `--grant finalized` needs the older state, and nothing needs proofs yet.
-fn examine(reading: &Reading, provider: &std::sync::Arc<Provider>) -> Result<[String; 5], AuthorityError> {
-    let (alone, view) = (Panel::new(vec![provider.clone()], 1, reading.chain_id), &reading.view);
-    alone.confirm(Grant::Head, view, None, 0).map_err(|error| AuthorityError::Chain(format!("{}: {error}", provider.host())))?;
-    let (call, begun) = (|block| alone.run(block, Address::ZERO, Address::ZERO, &[]), Instant::now());
-    call(&view.head)?;
-    let (time, yes) = (format!("{} ms", begun.elapsed().as_millis()), |works| if works { "yes" } else { "no" }.to_owned());
-    let proof = json!([Address::ZERO.to_string(), [], format!("{:#x}", view.head.number.saturating_sub(8))]);
-    Ok([
-        "ok".to_owned(),
-        alone.head()?.number.to_string(),
-        time,
-        yes(call(&view.settled).is_ok()),
-        yes(provider.request("eth_getProof", &proof).is_ok()),
-    ])
+/// A node needs equal blocks, and proofs by block hash for as long as a view serves. Only `--grant finalized` needs the older state.
+fn examine(reading: &Reading, provider: &std::sync::Arc<Provider>) -> Result<[String; 4], AuthorityError> {
+    let (alone, view) = (|| Panel::new(vec![provider.clone()], 1, reading.chain_id), &reading.view);
+    alone().confirm(Grant::Head, view, None, 0).map_err(|error| AuthorityError::Chain(format!("{}: {error}", provider.host())))?;
+    // Each panel has its own cache.
+    let prove = |block| alone().code(block, Address::ZERO);
+    let (earlier, begun) = (alone().block(view.head.number.saturating_sub(PROOF_WINDOW).max(1))?, Instant::now());
+    prove(&view.head)?;
+    let time = format!("{} ms", begun.elapsed().as_millis());
+    prove(&earlier).map_err(|error| AuthorityError::Chain(format!("{error}; it must keep the state of {PROOF_WINDOW} earlier blocks")))?;
+    Ok(["ok".to_owned(), alone().head()?.number.to_string(), time, if prove(&view.settled).is_ok() { "yes" } else { "no" }.to_owned()])
 }

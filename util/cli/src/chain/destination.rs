@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use dstack_authority::chain::Outcome;
 use dstack_onchain::abi::revert_reason;
+use dstack_onchain::evm::Outcome;
 use dstack_onchain::transaction::{Account, Call, Envelope, safe_batch};
 use dstack_protocol::printable::line;
 use dstack_secret::Secret;
@@ -105,7 +105,7 @@ pub(super) fn failure_of(outcome: &Outcome) -> Option<Failure> {
     let reason = match outcome {
         Outcome::Returned(_) => return None,
         Outcome::Reverted(data) => line(&revert_reason(data)),
-        Outcome::Failed => "it runs out of gas".to_owned(),
+        Outcome::Failed(what) => format!("it {what}"),
     };
     Some(Failure::wrong(format!("the contract refuses the call: {reason}"), "`dstack chain owners` shows who may call, and what waits"))
 }

@@ -1,7 +1,8 @@
 //! `dstack chain propose`: a call of a contract's owner, in the form that the contract's version and its owner need.
 
-use dstack_authority::chain::{Outcome, Owner};
+use dstack_authority::chain::Owner;
 use dstack_onchain::abi::{App, Kms, Manager};
+use dstack_onchain::evm::Outcome;
 use dstack_onchain::functions::{self, Role};
 use dstack_onchain::transaction::Call;
 use dstack_onchain::{Address, B256, SolCall as _, U256, address};

@@ -1,11 +1,13 @@
 //! Tests of the contracts as the authority, on a real anvil behind providers that lie.
-#![expect(clippy::unwrap_used, reason = "tests")]
+#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+
+mod proofs;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use dstack_authority::chain::{Chain, ChainView, History, Panel};
+use dstack_authority::chain::{Chain, ChainView, History, Panel, Witnesses};
 use dstack_authority::{Allowed, Api, Authority, AuthorityError, BootInfo, Operation, Query, Settings};
 use dstack_onchain::Address;
 use dstack_protocol::authorization::{KeyEpochs, LaunchTicket, root_chain_hashes};
@@ -107,11 +109,14 @@ impl World {
 }
 
 fn authority(relays: &[Relay]) -> Authority {
+    authority_with(relays, None)
+}
+
+fn authority_with(relays: &[Relay], witnesses: Option<Witnesses>) -> Authority {
     let (timeout, api) = (Duration::from_secs(20), Api::Auto);
     let settings = Settings { url: None, api, timeout, lease: timeout, token: None, roots: Vec::new(), plain_http: false };
-    Authority::new(settings)
-        .unwrap()
-        .with_chain(Chain::new(relays.iter().map(|relay| (relay.url().parse().unwrap(), None)), timeout).unwrap())
+    let chain = Chain::new(relays.iter().map(|relay| (relay.url().parse().unwrap(), None)), timeout).unwrap();
+    Authority::new(settings).unwrap().with_chain(chain.with_witnesses(witnesses))
 }
 
 #[test]
@@ -169,9 +174,10 @@ fn one_provider_that_lies_is_outvoted_and_named() {
     assert!(w.authority.ask(&w.query(Operation::AppGetKey, None).at(Some(allowed_at)), NOW).is_ok());
     assert_eq!(w.authority.leased(&w.query(Operation::AppGetKey, None).at(Some(truth.clone())), NOW), None, "a lease ends with its view");
 
-    let (yes, block) = (format!("0x{:064x}{:064x}{:064x}", 1, 64, 0), "eth_getBlockByNumber");
+    let block = "eth_getBlockByNumber";
     for (method, place, value, sentence) in [
-        ("eth_call", "/result", json!(yes), "contradicted"),
+        ("eth_getProof", "/result/accountProof/0", json!("0xc0"), "contradicted"),
+        ("eth_getCode", "/result", json!("0x00"), "contradicted"),
         (block, "/result/stateRoot", json!(format!("0x{IMAGE}")), "contradicted"),
         (block, "/result/hash", json!(format!("0x{IMAGE}")), "contradicted"),
         (block, "/result/timestamp", json!("0x1"), "contradicted"),
@@ -193,23 +199,39 @@ fn one_provider_that_lies_is_outvoted_and_named() {
     }
     w.relays[0].freeze(frozen_at);
     assert_eq!(w.view().unwrap().view.head, truth.view.head);
-    w.relays[1].falsify("eth_call", "/result", json!(yes));
-    w.relays[2].falsify("eth_call", "/result", json!("0x00"));
+    w.relays[1].falsify(block, "/result/hash", json!(format!("0x{IMAGE}")));
+    w.relays[0].falsify(block, "/result/hash", json!(format!("0x{COMPOSE}")));
     w.says("3 answers differ");
+
+    // The honest ones are a block apart, and the liar claims the later block without showing it.
+    let (ahead, behind) = (format!("{:#x}", truth.view.head.number), format!("{:#x}", truth.view.head.number - 1));
+    for (relay, claimed) in w.relays.iter().zip([ahead.clone(), behind.clone()]) {
+        let ahead = ahead.clone();
+        relay.behave(move |mut request, ask| {
+            match request.pointer_mut("/params/0") {
+                Some(tag) if *tag == "latest" => *tag = json!(claimed),
+                Some(number) if *number == ahead => *number = json!("0xffff"),
+                _ => {}
+            }
+            (200, ask(&request))
+        });
+    }
+    assert_eq!(format!("{:#x}", w.panel().head().unwrap().number), behind);
 }
 
 #[test]
 fn each_bad_answer_and_setting_has_its_sentence() {
     let Some(mut w) = World::allowing("0.5") else { return };
-    let (outside, block) = (format!("0x{:064x}{:064x}", 1, 1 << 20), "eth_getBlockByNumber");
+    let block = "eth_getBlockByNumber";
     for (method, place, value, sentence) in [
         (block, "/result", Value::Null, "answered null to eth_getBlockByNumber: it is behind, or has pruned the block"),
         (block, "/result/number", json!("12"), "answered \"12\" in place of a number in hex"),
         (block, "/result/timestamp", json!("0x0g"), "in place of a number in hex"),
         (block, "/result/hash", json!("0x00"), "in place of bytes in hex"),
         (block, "/result/extraData", json!("0".repeat(1 << 20)), "answered more than 1 MiB"),
-        ("eth_call", "/result", json!(outside), "expected a result in the ABI of DstackKms"),
-        ("eth_call", "/result", json!("0x0"), "in place of bytes in hex"),
+        ("eth_getProof", "/result", Value::Null, "answered null to eth_getProof: it is behind, or has pruned the block"),
+        ("eth_getProof", "/result/accountProof", json!("0x"), "in place of a list"),
+        ("eth_getProof", "/result/accountProof/0", json!("0x0"), "in place of bytes in hex"),
     ] {
         w.relays.iter().for_each(|relay| relay.falsify(method, place, value.clone()));
         w.says(sentence);
@@ -219,8 +241,12 @@ fn each_bad_answer_and_setting_has_its_sentence() {
     w.relays.iter().for_each(Relay::be_honest);
     w.says("yes");
 
+    // This contract answers every call with a string that points outside.
+    w.request("anvil_setCode", json!([Address::repeat_byte(6).to_string(), "0x60015f526210000060205260405ff3"]));
+    w.request("evm_mine", json!([]));
     let good = w.settings.clone();
     for (settings, sentence) in [
+        (ChainSettings { kms_contract: [6; 20], ..good.clone() }, "expected a result in the ABI of DstackKms"),
         (ChainSettings { kms_contract: [7; 20], ..good.clone() }, "0x0707070707070707070707070707070707070707 has no code in block"),
         (ChainSettings { chain_id: 1, ..good.clone() }, "serves chain 31337, and not 1"),
         (
@@ -243,29 +269,6 @@ fn each_bad_answer_and_setting_has_its_sentence() {
         );
     }
     assert!(asked.load(Ordering::SeqCst) < 10, "it is left alone");
-}
-
-#[test]
-fn a_hostile_app_contract_is_only_denied() {
-    for version in ["0.5", "0.6.5"] {
-        let Some(w) = World::allowing(version) else { return };
-        let hostile = w.anvil.create("HostileApp", "()", &[]).unwrap();
-        w.anvil.rpc.send(w.contracts.kms, "registerApp(address)", &[&hostile.to_string()]).unwrap();
-        for misdeed in 0..=8 {
-            let mut query = w.query(Operation::AppGetKey, None);
-            (query.info.app_id, query.info.compose_hash) = (hex::encode(hostile), hex::encode([misdeed; 32]));
-            let Err(AuthorityError::Denied { reason }) = w.ask(query.clone()) else { panic!("{version}, {misdeed}: {:?}", w.ask(query)) };
-            assert!(reason.chars().count() <= 256 && !reason.contains(char::is_control), "{reason:?}");
-            assert!(misdeed != 8 || reason == "the contract reverted:  [2Jno ", "{reason:?}");
-        }
-        assert!(w.authority.chain().unwrap().providers().iter().all(|provider| provider.standing().deviations == 0));
-
-        // Its code goes between two views.
-        w.says("yes");
-        w.request("anvil_setCode", json!([w.contracts.app.to_string(), "0x"]));
-        w.request("evm_mine", json!([]));
-        w.says("App not deployed");
-    }
 }
 
 #[test]

@@ -1,0 +1,108 @@
+//! Witnesses: the calls by which a contract allowed guests, with the proofs from which anybody can repeat them.
+//!
+//! A file is `{ lp4(Witness) }*`. Each witness has only the preimages that no earlier one in its file has.
+//!
+//! Never: tells whether a block is the chain's, or whether a guest was what the call says. Source: ADR 0070.
+
+use alloy_primitives::Address;
+use alloy_sol_types::SolCall;
+use dstack_protocol::chain::Block;
+use dstack_protocol::codec::{Reader, Writer};
+use dstack_protocol::{DecodeError, Wire};
+
+use crate::abi::{AppBootInfo, Kms, KmsWithoutTickets};
+use crate::evm::{Call, Outcome};
+use crate::state::{Preimages, ProofError};
+
+/// The folder of a node's data folder that has its files of witnesses.
+pub const FOLDER: &str = "witnesses";
+/// The end of their names.
+pub const SUFFIX: &str = ".witness";
+/// A file that has reached this size gets no further witness, bytes.
+pub const FILE_FULL_BYTES: usize = 1024 * 1024;
+/// Largest file, bytes.
+pub const FILE_BYTES_MAX: usize = FILE_FULL_BYTES + 4 + Witness::BYTES_MAX;
+const DATA_BYTES_MAX: usize = 64 * 1024;
+
+/// `"DKMS-V1-WITNESS" ‖ version(1)=1 ‖ chain_id(8) ‖ Block ‖ contract(20) ‖ lp4(calldata) ‖ Preimages`. The sender is the zero address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Witness {
+    pub call: Call,
+    pub proof: Preimages,
+}
+
+impl Wire for Witness {
+    const BYTES_MAX: usize = 256 + DATA_BYTES_MAX + Preimages::BYTES_MAX;
+    fn write(&self, w: &mut Writer) {
+        let Call { chain_id, block, to, data, .. } = &self.call;
+        w.label_v1("DKMS-V1-WITNESS").u64(*chain_id).value(block).raw(to.as_slice()).lp4(data).value(&self.proof);
+    }
+    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        r.label_v1("DKMS-V1-WITNESS")?;
+        let (chain_id, block, to) = (r.u64("chain_id")?, Block::read(r)?, r.array("contract")?.into());
+        let call = Call { chain_id, block, from: Address::ZERO, to, data: r.lp4("calldata", DATA_BYTES_MAX)?.to_vec() };
+        Ok(Self { call, proof: Preimages::read(r)? })
+    }
+}
+
+/// Why a file does not show what it should. It is damaged, or its node lied.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum WitnessError {
+    #[error(transparent)]
+    Undecodable(#[from] DecodeError),
+    #[error("block {number}: {source}")]
+    Unproven { number: u64, source: ProofError },
+    #[error("block {number}: the call is no approval of a guest")]
+    NoApproval { number: u64 },
+}
+
+/// A guest that a contract allowed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Approval {
+    pub chain_id: u64,
+    pub contract: Address,
+    pub block: Block,
+    pub guest: AppBootInfo,
+}
+
+impl Witness {
+    /// Its entry in a file.
+    #[must_use]
+    pub fn entry(&self) -> Vec<u8> {
+        let mut w = Writer::default();
+        w.lp4(&self.encode());
+        w.into_bytes()
+    }
+}
+
+/// Repeats each call of a file. It also returns the size of an unfinished entry at the end, which a crash may leave.
+pub fn repeat(mut file: &[u8]) -> Result<(Vec<Approval>, usize), WitnessError> {
+    let (mut approvals, mut known) = (Vec::new(), Preimages::default());
+    loop {
+        let mut r = Reader::new(file);
+        let Witness { call, proof } = match r.lp4("witness", Witness::BYTES_MAX) {
+            Err(DecodeError::Truncated { .. }) => return Ok((approvals, file.len())),
+            entry => Witness::decode(entry?)?,
+        };
+        known.append(&proof);
+        let number = call.block.number;
+        let (outcome, _) = call.run(&mut |hash, _| known.get(&hash)).map_err(|source| WitnessError::Unproven { number, source })?;
+        let guest = allowed_guest(&call.data, &outcome).ok_or(WitnessError::NoApproval { number })?;
+        approvals.push(Approval { chain_id: call.chain_id, contract: call.to, block: call.block, guest });
+        file = r.rest();
+    }
+}
+
+/// The guest of a call to a `DstackKms` of any version, if the outcome allows it.
+#[must_use]
+pub fn allowed_guest(data: &[u8], outcome: &Outcome) -> Option<AppBootInfo> {
+    fn both<C: SolCall>(data: &[u8], result: &[u8]) -> Option<(C, C::Return)> {
+        C::abi_decode(data).ok().and_then(|call| Some((call, C::abi_decode_returns(result).ok()?)))
+    }
+    let Outcome::Returned(result) = outcome else { return None };
+    both::<Kms::authorizeAppCall>(data, result)
+        .map(|(call, answer)| (call.request.info, answer.authorized))
+        .or_else(|| both::<KmsWithoutTickets::authorizeAppCall>(data, result).map(|(call, answer)| (call.request.info, answer.authorized)))
+        .or_else(|| both::<Kms::isAppAllowedCall>(data, result).map(|(call, answer)| (call.info, answer.allowed)))
+        .and_then(|(guest, is_allowed)| is_allowed.then_some(guest))
+}
