@@ -198,7 +198,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The provider {{ $labels.host }} of {{ $labels.instance }} contradicted the others, and was outvoted."
+          summary: "The provider {{ $labels.host }} of {{ $labels.instance }} contradicted the others, or gave a false proof."
           remedy: "A reorganisation can cause this once. If it repeats, replace the provider."
       - alert: KmsChainStale
         expr: "increase(kms_actors_chain_views_total{outcome=\"CHAIN_STALE\"}[1h]) > 0 or (kms_actors_chain_views_total{outcome=\"CHAIN_STALE\"} > 0 unless kms_actors_chain_views_total{outcome=\"CHAIN_STALE\"} offset 1h)"

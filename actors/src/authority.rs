@@ -230,17 +230,21 @@ impl OwnAuthority {
         (self.0.root_hash)()
     }
 
-    /// Returns `None` if the authority's protocol cannot describe this guest.
-    fn query(&self, operation: Operation, identity: &VerifiedIdentity, ticket: Option<&LaunchTicket>) -> Option<Query> {
+    /// Refuses a guest that the authority's protocol cannot describe. A contract always needs the OS image.
+    fn query(&self, operation: Operation, identity: &VerifiedIdentity, ticket: Option<&LaunchTicket>) -> Result<Query, Refusal> {
         let image = self.os_image_hash(identity);
-        let info = if operation == Operation::AppGetCert { BootInfo::at_boot(identity, image) } else { BootInfo::of(identity, image) }?;
-        Some(Query::new(info, operation, ticket, self.root_hashes()))
+        if image.is_none() && self.views().is_some_and(|views| views.has_chain()) {
+            let got = format!("boot registers {} without a row in os_images", hex::encode(Facts::from(identity).os_image()));
+            return Err(Refusal::new(RefusalCode::OsImageUnknown, "an OS image that evidence or a row of this node proves", got));
+        }
+        let info = if operation == Operation::AppGetCert { BootInfo::at_boot(identity, image) } else { BootInfo::of(identity, image) };
+        Ok(Query::new(info.ok_or_else(unsupported_guest)?, operation, ticket, self.root_hashes()))
     }
 
     /// The permit of an unexpired lease. Does not wait.
     #[must_use]
     pub fn leased(&self, request: &ReleaseRequest, identity: &VerifiedIdentity, ticket: Option<&LaunchTicket>) -> Option<Permit> {
-        let query = self.query(operation(request), identity, ticket)?.for_epochs(Some(epochs_of(request)));
+        let query = self.query(operation(request), identity, ticket).ok()?.for_epochs(Some(epochs_of(request)));
         let query = query.at(self.view_now().ok()?);
         let allowed = self.lease(&query).filter(|allowed| check_followed(request, allowed).is_ok())?;
         if self.0.attest_node.is_some() {
@@ -312,7 +316,7 @@ impl OwnAuthority {
         ticket: Option<&LaunchTicket>,
         origin: Origin,
     ) -> Result<Permit, Refusal> {
-        let query = self.query(operation(request), identity, ticket).ok_or_else(unsupported_guest)?.for_epochs(Some(epochs_of(request)));
+        let query = self.query(operation(request), identity, ticket)?.for_epochs(Some(epochs_of(request)));
         let allowed = self.approval(query.clone(), origin).await?;
         check_followed(request, &allowed)?;
         Ok(permit_of(request, &query, &allowed))
@@ -331,7 +335,7 @@ impl OwnAuthority {
         ticket: Option<&LaunchTicket>,
         origin: Origin,
     ) -> Result<Option<KeyEpochs>, Refusal> {
-        let query = self.query(operation(request), identity, ticket).ok_or_else(unsupported_guest)?;
+        let query = self.query(operation(request), identity, ticket)?;
         self.approval(query, origin).await.map(|allowed| allowed.current)
     }
 
@@ -340,7 +344,7 @@ impl OwnAuthority {
     /// # Errors
     /// As [`OwnAuthority::permit`].
     pub async fn gateway(&self, identity: &VerifiedIdentity, ticket: Option<&LaunchTicket>, epochs: KeyEpochs) -> Result<String, Refusal> {
-        let query = self.query(Operation::AppGetKey, identity, ticket).ok_or_else(unsupported_guest)?.for_epochs(Some(epochs));
+        let query = self.query(Operation::AppGetKey, identity, ticket)?.for_epochs(Some(epochs));
         self.ask(query, Some(Origin::Recheck)).await.map(|allowed| allowed.gateway_app_id)
     }
 
@@ -538,10 +542,7 @@ fn refusal_of(error: AuthorityError, root_hashes: &[[u8; 32]]) -> Refusal {
         AuthorityError::Denied { reason } => Refusal::new(RefusalCode::AuthorityDenied, "an approval", reason),
         AuthorityError::Epoch { .. } => Refusal::new(RefusalCode::AuthorityEpoch, "an epoch that is active", error.to_string()),
         AuthorityError::Root { .. } => match root_hashes.last() {
-            Some(own) => {
-                let own: String = own.iter().map(|byte| format!("{byte:02x}")).collect();
-                Refusal::new(RefusalCode::AuthorityRoot, format!("chain hash {own}"), error.to_string())
-            }
+            Some(own) => Refusal::new(RefusalCode::AuthorityRoot, format!("chain hash {}", hex::encode(own)), error.to_string()),
             None => Refusal::new(RefusalCode::RootMissing, "roots `ca` and `id` in force", "the key generation is not complete")
                 .retry_after(2000),
         },

@@ -204,6 +204,7 @@ contract HostileApp {
     function isAppAllowed(AppBootInfo calldata info) external pure returns (bool, string memory) {
         uint8 misdeed = uint8(info.composeHash[0]);
         while (misdeed == 0) {}
+        if (misdeed >= 9) return (false, misdeed == 9 ? "Root epoch not registered" : "Invalid launch ticket");
         assembly {
             switch misdeed
             case 1 { mstore(0x100000000, 1) }

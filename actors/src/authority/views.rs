@@ -23,7 +23,7 @@ use dstack_runtime::blocking;
 use dstack_threshold::node_key::{NodeKey, verify};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 use tokio::time::Instant;
 
 use super::{internal, lock, refusal_of};
@@ -72,6 +72,8 @@ struct Confirmed {
 /// The result of a renewal; `None` while it runs.
 type Renewal = watch::Receiver<Option<Result<(), Refusal>>>;
 
+type Turn = Arc<tokio::sync::Mutex<()>>;
+
 /// The calls that wait in the manager of the KMS contract.
 #[derive(Debug, Clone, Default)]
 pub struct Survey {
@@ -84,8 +86,8 @@ pub struct Views {
     chain: Option<Arc<Chain>>,
     confirmed: Mutex<VecDeque<Confirmed>>,
     renewal: Mutex<Option<Renewal>>,
-    /// Each peer has one confirmation at a time and five in `renew_s`, which bounds the requests that a liar causes.
-    turns: Mutex<BTreeMap<Seat, Arc<tokio::sync::Mutex<()>>>>,
+    /// Each peer has one request of each path at a time, and five confirmations in `renew_s`, which bounds the work that a liar causes.
+    turns: Mutex<BTreeMap<(Seat, &'static str), Turn>>,
     survey: Mutex<Survey>,
 }
 
@@ -277,9 +279,7 @@ impl Views {
     /// [`RefusalCode::ChainStale`], [`RefusalCode::ChainRewritten`], [`RefusalCode::ChainUnset`], [`RefusalCode::Overloaded`].
     pub async fn sign(self: &Arc<Self>, seat: Seat, view: &[u8]) -> Result<[u8; 64], Refusal> {
         let (view, in_force, this) = (View::decode(view)?, self.in_force()?.ok_or_else(unset)?, Arc::clone(self));
-        let turn = Arc::clone(lock(&self.turns).entry(seat).or_default());
-        let busy = |_| Refusal::new(RefusalCode::Overloaded, "one view at a time", "more").retry_after(1000);
-        let turn = tokio::time::timeout(WAIT_MAX, turn.lock_owned()).await.map_err(busy)?;
+        let turn = self.turn(seat, PATH_PEER_VIEW, WAIT_MAX).await?;
         let bytes = view.signed_bytes(&self.parts.cluster_id, &in_force.action_hash);
         // The peer hangs up once it has enough signatures, but this node will need the result.
         let (result, confirmed) = oneshot::channel();
@@ -291,15 +291,22 @@ impl Views {
         confirmed.await.map_err(|error| internal(&error))?.map(|()| self.parts.node_key.sign(&bytes))
     }
 
+    async fn turn(&self, seat: Seat, path: &'static str, wait_max: Duration) -> Result<OwnedMutexGuard<()>, Refusal> {
+        let turn = Arc::clone(lock(&self.turns).entry((seat, path)).or_default());
+        let busy = |_| Refusal::new(RefusalCode::Overloaded, format!("one request to {path} at a time"), "more").retry_after(1000);
+        tokio::time::timeout(wait_max, turn.lock_owned()).await.map_err(busy)
+    }
+
     /// The proofs that this node has used for the encoded topic.
     ///
     /// # Errors
-    /// [`RefusalCode::ChainUnset`] on a node without providers, or a body that is no topic.
-    pub async fn proofs_used(&self, topic: &[u8]) -> Result<Vec<u8>, Refusal> {
+    /// [`RefusalCode::ChainUnset`] on a node without providers; [`RefusalCode::Overloaded`]; or a body that is no topic.
+    pub async fn proofs_used(&self, seat: Seat, topic: &[u8]) -> Result<Vec<u8>, Refusal> {
         let (chain, mut r) = (self.chain.clone().ok_or_else(unset)?, Reader::new(topic));
         let topic = r.array("topic")?;
         r.finish()?;
-        blocking::spawn(move || chain.proofs_used(&topic)).await.map_err(|error| internal(&error))
+        let turn = self.turn(seat, PATH_PEER_PROOFS, PROOFS_TIMEOUT).await?;
+        blocking::spawn(move || (chain.proofs_used(&topic), turn).0).await.map_err(|error| internal(&error))
     }
 
     /// Asks the node with this index for its proofs. It blocks, so it is for a thread of the blocking pool.

@@ -97,7 +97,8 @@ impl Authorization {
             return Ok((current, Ok(gateway(self.gateway_app_id)?)));
         }
         let mut reason = printable(&self.rejection_reason, TEXT_CHARS_MAX);
-        if reason.eq_ignore_ascii_case(NO_ROOT) {
+        // An app's contract can give this reason too, but not this hash.
+        if reason.eq_ignore_ascii_case(NO_ROOT) && self.current_root_epoch_hash.0 == [0; 32] {
             return Err(AuthorityError::Root { registered: None });
         }
         if reason.eq_ignore_ascii_case(BAD_TICKET) && query.launch_ticket_hash.is_none() {

@@ -12,7 +12,7 @@ pub const METRICS: &[(&str, &str, &str, &str)] = &[
         "kms_authority_witnesses_total",
         "counter",
         "outcome",
-        "Witnesses of the chain's approvals: ok, or error if one could not be written. The guest is served in both cases.",
+        "Witnesses of the chain's approvals: ok, error if one could not be written and the guest was served without it, evicted for a file that was deleted to make room.",
     ),
     (
         "kms_authority_waiting_calls",

@@ -294,7 +294,10 @@ fn an_approval_for_other_keys_is_a_refusal_and_ends_the_lease() {
         (json!({"currentRootEpoch": 1}), AuthorityError::Root { registered: ROOT }),
         (json!({"currentRootEpochHash": "cd".repeat(32)}), AuthorityError::Root { registered: Some([0xcd; 32]) }),
         (json!({"currentRootEpochHash": "00".repeat(32)}), AuthorityError::Root { registered: None }),
-        (json!({"authorized": false, "rejectionReason": "root epoch not registered"}), AuthorityError::Root { registered: None }),
+        (
+            json!({"authorized": false, "rejectionReason": "root epoch not registered", "currentRootEpochHash": "00".repeat(32)}),
+            AuthorityError::Root { registered: None },
+        ),
     ] {
         let (authority, _requests) = scripted(Api::Auto, vec![authorized(json!({})), authorized(change)]);
         authority.ask(&query(), NOW).unwrap();

@@ -170,7 +170,7 @@ impl<T: Transport> Actors<T> {
             }
             PATH_PEER_APP_EPOCH => self.coordinator.confirm_app_epoch(body).await.map(Vec::from),
             PATH_PEER_VIEW => views()?.sign(seat, body).await.map(Vec::from),
-            PATH_PEER_PROOFS => views()?.proofs_used(body).await,
+            PATH_PEER_PROOFS => views()?.proofs_used(seat, body).await,
             PATH_PEER_GO => {
                 self.holding()?;
                 Ok(self.holder.go(Go::decode(body)?).await?.encode())

@@ -54,12 +54,20 @@ pub enum Outcome {
     Failed(String),
 }
 
+/// A call that has run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Execution {
+    pub outcome: Outcome,
+    /// The preimages with which it can be repeated.
+    pub proof: Preimages,
+    /// Whether it would change a slot as a transaction.
+    pub changes_storage: bool,
+}
+
 impl Call {
-    /// Runs the call, and returns its outcome with the preimages that prove it.
-    ///
     /// # Errors
     /// [`ProofError::Missing`] or [`ProofError::Malformed`]. A limit that the contract exceeds is an outcome.
-    pub fn run(&self, source: Source<'_>) -> Result<(Outcome, Preimages), ProofError> {
+    pub fn run(&self, source: Source<'_>) -> Result<Execution, ProofError> {
         let mut context: Host<'_> = Context::new(Accounts(ProvenState::new(self.block.state_root, source)), SPEC);
         context.cfg.chain_id = self.chain_id;
         (context.block.number, context.block.timestamp) = (U256::from(self.block.number), U256::from(self.block.time));
@@ -80,7 +88,9 @@ impl Call {
             Err(EVMError::Database(stop)) => Outcome::Failed(stop.to_string()),
             Err(error) => Outcome::Failed(error.to_string()),
         };
-        Ok((outcome, evm.ctx.journaled_state.database.0.into_proof()))
+        let journal = evm.ctx.journaled_state;
+        let changes_storage = journal.inner.state.values().any(|account| account.changed_storage_slots().next().is_some());
+        Ok(Execution { outcome, proof: journal.database.0.into_proof(), changes_storage })
     }
 }
 

@@ -4,7 +4,7 @@
 //!
 //! Never: tells whether a block is the chain's, or whether a guest was what the call says. Source: ADR 0070.
 
-use alloy_primitives::Address;
+use alloy_primitives::{Address, B256};
 use alloy_sol_types::SolCall;
 use dstack_protocol::chain::Block;
 use dstack_protocol::codec::{Reader, Writer};
@@ -22,7 +22,9 @@ pub const SUFFIX: &str = ".witness";
 pub const FILE_FULL_BYTES: usize = 1024 * 1024;
 /// Largest file, bytes.
 pub const FILE_BYTES_MAX: usize = FILE_FULL_BYTES + 4 + Witness::BYTES_MAX;
-const DATA_BYTES_MAX: usize = 64 * 1024;
+/// Longest calldata. Strings that overlap in it take quadratic memory when they are decoded.
+const DATA_BYTES_MAX: usize = 16 * 1024;
+const LABEL: &str = "DKMS-V1-WITNESS";
 
 /// `"DKMS-V1-WITNESS" ‖ version(1)=1 ‖ chain_id(8) ‖ Block ‖ contract(20) ‖ lp4(calldata) ‖ Preimages`. The sender is the zero address.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,10 +37,10 @@ impl Wire for Witness {
     const BYTES_MAX: usize = 256 + DATA_BYTES_MAX + Preimages::BYTES_MAX;
     fn write(&self, w: &mut Writer) {
         let Call { chain_id, block, to, data, .. } = &self.call;
-        w.label_v1("DKMS-V1-WITNESS").u64(*chain_id).value(block).raw(to.as_slice()).lp4(data).value(&self.proof);
+        w.label_v1(LABEL).u64(*chain_id).value(block).raw(to.as_slice()).lp4(data).value(&self.proof);
     }
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-WITNESS")?;
+        r.label_v1(LABEL)?;
         let (chain_id, block, to) = (r.u64("chain_id")?, Block::read(r)?, r.array("contract")?.into());
         let call = Call { chain_id, block, from: Address::ZERO, to, data: r.lp4("calldata", DATA_BYTES_MAX)?.to_vec() };
         Ok(Self { call, proof: Preimages::read(r)? })
@@ -62,7 +64,9 @@ pub struct Approval {
     pub chain_id: u64,
     pub contract: Address,
     pub block: Block,
-    pub guest: AppBootInfo,
+    pub app: Address,
+    pub compose_hash: B256,
+    pub os_image_hash: B256,
 }
 
 impl Witness {
@@ -81,14 +85,18 @@ pub fn repeat(mut file: &[u8]) -> Result<(Vec<Approval>, usize), WitnessError> {
     loop {
         let mut r = Reader::new(file);
         let Witness { call, proof } = match r.lp4("witness", Witness::BYTES_MAX) {
-            Err(DecodeError::Truncated { .. }) => return Ok((approvals, file.len())),
+            // A damaged length must not hide the later entries.
+            Err(DecodeError::Truncated { .. }) if file.windows(LABEL.len()).filter(|part| *part == LABEL.as_bytes()).count() <= 1 => {
+                return Ok((approvals, file.len()));
+            }
             entry => Witness::decode(entry?)?,
         };
         known.append(&proof);
         let number = call.block.number;
-        let (outcome, _) = call.run(&mut |hash, _| known.get(&hash)).map_err(|source| WitnessError::Unproven { number, source })?;
-        let guest = allowed_guest(&call.data, &outcome).ok_or(WitnessError::NoApproval { number })?;
-        approvals.push(Approval { chain_id: call.chain_id, contract: call.to, block: call.block, guest });
+        let execution = call.run(&mut |hash, _| known.get(&hash)).map_err(|source| WitnessError::Unproven { number, source })?;
+        let guest = allowed_guest(&call.data, &execution.outcome).ok_or(WitnessError::NoApproval { number })?;
+        let (app, compose_hash, os_image_hash) = (guest.appId, guest.composeHash, guest.osImageHash);
+        approvals.push(Approval { chain_id: call.chain_id, contract: call.to, block: call.block, app, compose_hash, os_image_hash });
         file = r.rest();
     }
 }

@@ -57,7 +57,9 @@ fn kept_file() -> Vec<u8> {
 fn a_kept_witness_is_repeated_and_needs_each_of_its_parts() {
     let file = kept_file();
     let (approvals, torn_bytes) = repeat(&[&file[..], &file[..100]].concat()).unwrap();
-    assert_eq!((approvals.len(), approvals[0].chain_id, approvals[0].guest.composeHash.0, torn_bytes), (1, 31_337, [0xc0; 32], 100));
+    assert_eq!((approvals.len(), approvals[0].chain_id, approvals[0].compose_hash.0, torn_bytes), (1, 31_337, [0xc0; 32], 100));
+    let too_long = [&[0, 1], &file[2..], &file[..]].concat();
+    assert!(matches!(repeat(&too_long), Err(WitnessError::Undecodable(_))), "a damaged length is no torn end");
 
     let witness = Witness::decode(&file[4..]).unwrap();
     assert_eq!(witness.entry(), file);
@@ -77,7 +79,7 @@ fn no_changed_byte_of_a_file_makes_it_allow_other_code() {
     let file = kept_file();
     let code = |file: &[u8]| {
         let (approvals, _) = repeat(file).unwrap_or_default();
-        approvals.first().map(|approval| (approval.contract, approval.guest.appId, approval.guest.composeHash, approval.guest.osImageHash))
+        approvals.first().map(|approval| (approval.contract, approval.app, approval.compose_hash, approval.os_image_hash))
     };
     let true_code = code(&file);
     // The call is in the first kilobyte, and each byte after it is under a hash.

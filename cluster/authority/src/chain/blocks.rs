@@ -1,6 +1,6 @@
 //! The blocks that a quorum of providers shows, and the check of a view that another node proposes.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dstack_protocol::chain::{Block, Grant, View};
 use serde_json::{Value, json};
@@ -9,8 +9,8 @@ use super::panel::Panel;
 use super::provider::{Fault, bytes, quantity};
 use crate::error::AuthorityError;
 
-/// How long a provider is given to get a block that another node has seen.
-const CATCH_UP: Duration = Duration::from_millis(300);
+/// How long a provider is given to get a block that others have, or to answer after a quorum has.
+pub(super) const CATCH_UP: Duration = Duration::from_millis(300);
 
 /// How far the settled block of another node's view may be behind, seconds. A node could otherwise hold it back for ever.
 const SETTLED_LAG_S_MAX: u64 = 900;
@@ -42,20 +42,29 @@ fn both<A: Send, B>(
 }
 
 impl Panel {
-    /// The highest number that a quorum has reached for a tag such as `latest`. It waits for slow providers only while the others differ.
-    fn height(&self, tag: &str) -> Result<u64, AuthorityError> {
-        let (mut numbers, mut faults) = (Vec::new(), Vec::new());
-        let reached = |numbers: &[u64]| numbers.len().checked_sub(self.quorum).and_then(|at| numbers.get(at)).copied();
-        for answer in self.ask(("eth_getBlockByNumber", json!([tag, false])), block, false) {
+    /// The lowest number that a provider gives for a tag such as `latest`, and the highest that a quorum has reached.
+    ///
+    /// A silent provider must not delay each view. But where the first answers are far apart on the newest block, a frozen provider may be
+    /// among them, and the slower ones decide.
+    fn heights(&self, tag: &str) -> Result<(u64, u64), AuthorityError> {
+        let (mut blocks, mut faults, mut deadline) = (Vec::<Block>::new(), Vec::new(), None::<Instant>);
+        let reached = |blocks: &[Block]| blocks.len().checked_sub(self.quorum).and_then(|at| blocks.get(at)).copied();
+        let answers = self.ask(("eth_getBlockByNumber", json!([tag, false])), block, false);
+        while let Some(answer) =
+            deadline.map_or_else(|| answers.recv().ok(), |at| answers.recv_timeout(at.saturating_duration_since(Instant::now())).ok())
+        {
             match answer {
-                Ok(block) => numbers.insert(numbers.partition_point(|number| *number < block.number), block.number),
+                Ok(block) => blocks.insert(blocks.partition_point(|other| other.number < block.number), block),
                 Err(fault) => faults.push(fault),
             }
-            if reached(&numbers).is_some_and(|number| numbers.last() == Some(&number)) {
-                break;
+            match reached(&blocks).zip(blocks.last()).map(|(reached, top)| top.number - reached.number) {
+                Some(0) if tag == "latest" => break,
+                Some(apart) if apart <= 1 || tag != "latest" => _ = deadline.get_or_insert_with(|| Instant::now() + CATCH_UP),
+                _ => {}
             }
         }
-        reached(&numbers).ok_or_else(|| self.no_quorum(&format!("the {tag} block"), &faults))
+        let numbers = blocks.first().zip(reached(&blocks)).map(|(lowest, reached)| (lowest.number, reached.number));
+        numbers.ok_or_else(|| self.no_quorum(&format!("the {tag} block"), &faults))
     }
 
     /// The block with this number on which a quorum agrees.
@@ -74,7 +83,7 @@ impl Panel {
     /// [`AuthorityError::Chain`].
     pub fn head(&self) -> Result<Block, AuthorityError> {
         // A liar can claim a block that only some honest providers have, and then withhold it.
-        let number = self.height("latest")?;
+        let (_, number) = self.heights("latest")?;
         self.block(number).or_else(|error| self.block(number.saturating_sub(1)).map_err(|_| error))
     }
 
@@ -91,7 +100,18 @@ impl Panel {
     /// # Errors
     /// [`AuthorityError::Chain`], [`AuthorityError::Rewritten`].
     pub fn observe(&self, grant: Grant, last: Option<&View>) -> Result<View, AuthorityError> {
-        let settled = || self.block(self.height(settled_tag(grant))?.max(last.map_or(0, |last| last.settled.number)));
+        self.newest(grant, last, SETTLED_LAG_S_MAX / 2)
+    }
+
+    /// Its settled block is that of the slowest provider, if that is less than `lag_s` behind. Providers settle at different times, and a
+    /// liar could otherwise show the later block to the proposer and the earlier one to the signers.
+    fn newest(&self, grant: Grant, last: Option<&View>, lag_s: u64) -> Result<View, AuthorityError> {
+        let settled = || {
+            let ((lowest, reached), floor) = (self.heights(settled_tag(grant))?, last.map_or(0, |last| last.settled.number));
+            let (lowest, reached) = (lowest.max(floor), self.block(reached.max(floor))?);
+            let slowest = (lag_s > 0 && lowest < reached.number).then(|| self.block(lowest).ok()).flatten();
+            Ok(slowest.filter(|block| reached.time.saturating_sub(block.time) < lag_s).unwrap_or(reached))
+        };
         let (((), settled), head) = both(|| both(|| self.require_kept(last), settled), || self.head())?;
         // Some chains settle a block at once, so the answer that came later can be ahead.
         Ok(View { head: if settled.number > head.number { settled } else { head }, settled })
@@ -108,7 +128,7 @@ impl Panel {
             false => Err(AuthorityError::Chain(format!("the providers have another block {}", claimed.number))),
         };
         let check = || {
-            let (own, _) = both(|| self.observe(grant, last), || both(|| shows(&view.head), || shows(&view.settled)))?;
+            let (own, _) = both(|| self.newest(grant, last, 0), || both(|| shows(&view.head), || shows(&view.settled)))?;
             if own.settled.number < view.settled.number {
                 return Err(AuthorityError::Chain(format!("the providers have not settled block {}", view.settled.number)));
             }

@@ -4,9 +4,9 @@
 //! Source: dstack/on-chain.md §1, §7; dstack/0.6.7.md §12.
 
 use dstack_onchain::abi::{AppBootInfo, Epoch, Kms, KmsWithoutTickets, Request, RequestWithoutTicket, revert_reason};
-use dstack_onchain::evm::Outcome;
+use dstack_onchain::evm::{Execution, Outcome};
 use dstack_onchain::witness::Witness;
-use dstack_onchain::{Address, SolCall, U256, keccak256};
+use dstack_onchain::{Address, B256, SolCall, U256, keccak256};
 use dstack_protocol::chain::{Block, Grant};
 use dstack_protocol::{AppId, Platform};
 
@@ -39,9 +39,10 @@ struct Contract<'a> {
 
 impl Chain {
     pub(crate) fn decide(&self, view: &ChainView, query: &Query, api: Api, peer: Option<Peer<'_>>) -> Result<Verdict, AuthorityError> {
-        let (panel, app, mut witnesses) = (self.panel(&view.settings)?, request(query)?.info.appId, Vec::new());
+        let AppBootInfo { appId: app, deviceId: device, .. } = request(query)?.info;
+        let (panel, mut witnesses) = (self.panel(&view.settings)?, Vec::new());
         let mut at = |block, query: &Query| {
-            let mut contract = Contract::new(&panel, view, block, app, peer)?;
+            let mut contract = Contract::new(&panel, view, block, (app, device), peer)?;
             contract.decide(query, api).inspect(|_| witnesses.extend(contract.witness))
         };
         let (current, gateway) = at(&view.view.head, query)?;
@@ -63,7 +64,7 @@ impl Chain {
 
     pub(crate) fn about(&self, view: &ChainView) -> Result<About, AuthorityError> {
         let panel = self.panel(&view.settings)?;
-        let mut contract = Contract::new(&panel, view, &view.view.head, Address::ZERO, None)?;
+        let mut contract = Contract::new(&panel, view, &view.view.head, Default::default(), None)?;
         let has_epochs = contract.version != Version::Plain;
         // It reverts while no root epoch is registered.
         let root = has_epochs.then(|| contract.read(&Kms::currentRootEpochCall)).transpose()?.flatten();
@@ -82,7 +83,7 @@ impl Chain {
     /// An app that is not registered is at epoch 0.
     pub(crate) fn app_epoch(&self, view: &ChainView, app_id: &AppId) -> Result<u32, AuthorityError> {
         let (panel, app) = (self.panel(&view.settings)?, app_id.0.into());
-        Contract::new(&panel, view, &view.view.head, app, None)?.read(&Kms::currentAppEpochCall { app })?.map_or(Ok(0), epoch)
+        Contract::new(&panel, view, &view.view.head, (app, B256::ZERO), None)?.read(&Kms::currentAppEpochCall { app })?.map_or(Ok(0), epoch)
     }
 }
 
@@ -93,14 +94,20 @@ fn denied(what: &str) -> AuthorityError {
 
 impl<'a> Contract<'a> {
     /// The version is found by a request about no app, so that no app's contract has a say in it.
-    fn new(panel: &'a Panel, view: &ChainView, block: &Block, app: Address, peer: Option<Peer<'a>>) -> Result<Self, AuthorityError> {
-        let (mut session, address) = (panel.session_for(block, app, peer), Address::from(view.settings.kms_contract));
+    fn new(
+        panel: &'a Panel,
+        view: &ChainView,
+        block: &Block,
+        guest: (Address, B256),
+        peer: Option<Peer<'a>>,
+    ) -> Result<Self, AuthorityError> {
+        let (mut session, address) = (panel.session_for(block, guest, peer), Address::from(view.settings.kms_contract));
         let probes = [
             (Version::Tickets, session.call(address, &Kms::authorizeAppCall::default())),
             (Version::Epochs, session.call(address, &KmsWithoutTickets::authorizeAppCall::default())),
         ];
         for (version, probe) in probes {
-            match session.run(&probe)?.0 {
+            match session.run(&probe)?.outcome {
                 Outcome::Returned(data) if data.is_empty() => panel.require_contract(block, address)?,
                 Outcome::Reverted(data) if data.is_empty() => {}
                 _ => return Ok(Self { session, address, version, witness: None }),
@@ -111,7 +118,7 @@ impl<'a> Contract<'a> {
 
     /// `None` if the function reverts or returns another type.
     fn read<C: SolCall>(&mut self, call: &C) -> Result<Option<C::Return>, AuthorityError> {
-        match self.session.run(&self.session.call(self.address, call))?.0 {
+        match self.session.run(&self.session.call(self.address, call))?.outcome {
             Outcome::Returned(data) => Ok(C::abi_decode_returns(&data).ok()),
             Outcome::Reverted(_) => Ok(None),
             Outcome::Failed(what) => Err(denied(&what)),
@@ -120,7 +127,7 @@ impl<'a> Contract<'a> {
 
     fn ask<C: SolCall>(&mut self, call: &C) -> Result<C::Return, AuthorityError> {
         let call = self.session.call(self.address, call);
-        let (outcome, proof) = self.session.run(&call)?;
+        let Execution { outcome, proof, .. } = self.session.run(&call)?;
         self.witness = Some(Witness { call, proof });
         match outcome {
             Outcome::Returned(data) => {
@@ -133,7 +140,9 @@ impl<'a> Contract<'a> {
 
     /// The verdict of `isAppAllowed` or `isKmsAllowed`.
     fn plain(&mut self, is_allowed: bool, reason: &str) -> Result<Verdict, AuthorityError> {
-        Ok((None, if is_allowed { Ok(self.gateway()?) } else { Err(answer::older_denial(reason)) }))
+        // The app chooses the reason, so none of them stands for a fault of the authority.
+        let denial = || AuthorityError::Denied { reason: answer::older_denial(reason).to_string() };
+        Ok((None, if is_allowed { Ok(self.gateway()?) } else { Err(denial()) }))
     }
 
     fn gateway(&mut self) -> Result<String, AuthorityError> {

@@ -2,11 +2,11 @@
 //!
 //! Never: keeps bytes that no state root has led to. Source: ADR 0070.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use dstack_onchain::evm::{Call, GAS_MAX, Outcome};
+use dstack_onchain::evm::{Call, Execution, GAS_MAX, Outcome};
 use dstack_onchain::state::{PROOF_BYTES_MAX, Preimages, ProofError, ProvenState, Wanted};
 use dstack_onchain::{Address, B256, Bytes, SolCall, U256};
 use dstack_protocol::Wire as _;
@@ -15,6 +15,7 @@ use dstack_protocol::chain::Block;
 use dstack_runtime::guard;
 use serde_json::{Value, json};
 
+use super::blocks::CATCH_UP;
 use super::panel::{Panel, at, prefixed};
 use super::provider::{Fault, bytes, list, lock};
 use crate::error::AuthorityError;
@@ -22,6 +23,8 @@ use crate::error::AuthorityError;
 /// Size of each of the cache's two generations, bytes.
 const GENERATION_BYTES: usize = 16 * 1024 * 1024;
 /// Limit on the requests for proofs that one app causes at one block. Proofs are cached, so a larger contract is read over several blocks.
+const APP_REQUESTS_MAX: usize = 256;
+/// Limit on those for the guests of one device. Any guest can claim an app's id, and must not use up its requests.
 const REQUESTS_MAX: usize = 64;
 /// Limit on the slots in one request, which keeps its answer below 1 MiB.
 const SLOTS_AT_ONCE: usize = 64;
@@ -49,7 +52,8 @@ pub(super) struct Store {
 struct Tally {
     hashes: BTreeSet<B256>,
     size_bytes: usize,
-    requests: usize,
+    /// By device.
+    requests: BTreeMap<B256, usize>,
 }
 
 impl Store {
@@ -83,6 +87,7 @@ pub(super) struct Session<'a> {
     /// It is asked once.
     peer: Option<(Peer<'a>, Topic)>,
     tally: Arc<Mutex<Tally>>,
+    device: B256,
     /// What others have sent, which may be of no use.
     offered: Preimages,
     slots_missed: usize,
@@ -91,25 +96,25 @@ pub(super) struct Session<'a> {
 
 impl Panel {
     pub(super) fn session(&self, block: &Block) -> Session<'_> {
-        let (tally, offered) = Default::default();
-        Session { panel: self, block: *block, peer: None, tally, offered, slots_missed: 0, failure: None }
+        let (tally, device, offered) = Default::default();
+        Session { panel: self, block: *block, peer: None, tally, device, offered, slots_missed: 0, failure: None }
     }
 
-    /// A session whose requests count for `app`, and whose proofs other nodes can ask for.
-    pub(super) fn session_for<'a>(&'a self, block: &Block, app: Address, peer: Option<Peer<'a>>) -> Session<'a> {
+    /// A session whose requests count for an app and a device, and whose proofs other nodes can ask for.
+    pub(super) fn session_for<'a>(&'a self, block: &Block, (app, device): (Address, B256), peer: Option<Peer<'a>>) -> Session<'a> {
         let topic = B256::from(block.hash).concat_const(app.0).0;
         let mut tallies = lock(&self.store.tallies);
         let tally = tallies.get(&topic).cloned().unwrap_or_default();
         tallies.insert(topic, Arc::clone(&tally));
-        Session { peer: peer.map(|peer| (peer, topic)), tally, ..self.session(block) }
+        Session { peer: peer.map(|peer| (peer, topic)), tally, device, ..self.session(block) }
     }
 
     /// Runs a call in the state after `block`, without changing it.
     ///
     /// # Errors
     /// [`AuthorityError::Chain`] if no provider gives a proof that it needs; [`AuthorityError::Proofs`] if it needs too many.
-    pub fn run(&self, block: &Block, from: Address, to: Address, data: &[u8]) -> Result<Outcome, AuthorityError> {
-        Ok(self.session(block).run(&Call { chain_id: self.chain_id, block: *block, from, to, data: data.to_vec() })?.0)
+    pub fn run(&self, block: &Block, from: Address, to: Address, data: &[u8]) -> Result<Execution, AuthorityError> {
+        self.session(block).run(&Call { chain_id: self.chain_id, block: *block, from, to, data: data.to_vec() })
     }
 
     /// The result of a function, or `None` if the contract has none that succeeds and returns that type.
@@ -117,7 +122,7 @@ impl Panel {
     /// # Errors
     /// As [`Self::run`].
     pub fn read<C: SolCall>(&self, block: &Block, to: Address, call: &C) -> Result<Option<C::Return>, AuthorityError> {
-        Ok(match self.run(block, Address::ZERO, to, &call.abi_encode())? {
+        Ok(match self.run(block, Address::ZERO, to, &call.abi_encode())?.outcome {
             Outcome::Returned(data) => C::abi_decode_returns(&data).ok(),
             Outcome::Reverted(_) | Outcome::Failed(_) => None,
         })
@@ -195,16 +200,16 @@ impl Session<'_> {
         Call { chain_id: self.panel.chain_id, block: self.block, from: Address::ZERO, to, data: call.abi_encode() }
     }
 
-    pub(super) fn run(&mut self, call: &Call) -> Result<(Outcome, Preimages), AuthorityError> {
+    pub(super) fn run(&mut self, call: &Call) -> Result<Execution, AuthorityError> {
         self.slots_missed = 0;
-        let (outcome, proof) = self.prove(Some(call), |source| call.run(source))?;
+        let execution = self.prove(Some(call), |source| call.run(source))?;
         let mut tally = lock(&self.tally);
-        for (hash, bytes) in proof.iter() {
+        for (hash, bytes) in execution.proof.iter() {
             if tally.size_bytes + bytes.len() <= PROOF_BYTES_MAX && tally.hashes.insert(*hash) {
                 tally.size_bytes += bytes.len();
             }
         }
-        Ok((outcome, proof))
+        Ok(execution)
     }
 
     /// A panic of the EVM cannot leave the cache wrong, because each entry stands under its own hash.
@@ -242,7 +247,9 @@ impl Session<'_> {
         };
         drop(flights);
         let fetched = flight.get_or_init(|| {
-            let fetched = self.panel.fetch(self.block, hash, wanted);
+            // A provider may show a block a moment before it has its state.
+            let fetch = || self.panel.fetch(self.block, hash, wanted);
+            let fetched = fetch().or_else(|_| (std::thread::sleep(CATCH_UP), fetch()).1);
             fetched.iter().flat_map(Preimages::iter).for_each(|(_, bytes)| store.keep(bytes.clone()));
             lock(&store.flights).remove(&key);
             fetched
@@ -257,8 +264,14 @@ impl Session<'_> {
 
     fn charge(&self, requests: usize) -> Result<(), AuthorityError> {
         let mut tally = lock(&self.tally);
-        tally.requests += requests;
-        if tally.requests > REQUESTS_MAX { Err(AuthorityError::Proofs { limit: REQUESTS_MAX }) } else { Ok(()) }
+        let of_device = tally.requests.get(&self.device).map_or(requests, |count| count + requests);
+        for (count, limit) in [(of_device, REQUESTS_MAX), (tally.requests.values().sum::<usize>() + requests, APP_REQUESTS_MAX)] {
+            if count > limit {
+                return Err(AuthorityError::Proofs { limit });
+            }
+        }
+        tally.requests.insert(self.device, of_device);
+        Ok(())
     }
 
     /// Fetches at once what the call will read and the cache lacks. Its price is fixed, so that a liar's list costs the app nothing.

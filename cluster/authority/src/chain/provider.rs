@@ -221,8 +221,11 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Only a value that is too short to be a key is shown.
 pub(super) fn unexpected(expected: &str, got: &Value) -> Fault {
-    Fault::Other(format!("answered {} in place of {expected}", printable(&got.to_string(), 40)))
+    let text = got.to_string();
+    let shown = if text.len() < 10 { printable(&text, SHOWN_CHARS) } else { format!("another value of {} bytes", text.len()) };
+    Fault::Other(format!("answered {shown} in place of {expected}"))
 }
 
 pub(super) fn list(value: Option<&Value>) -> Result<&Vec<Value>, Fault> {
@@ -252,6 +255,7 @@ mod tests {
         assert_eq!((format!("{url:?}"), json!(url)), ("rpc.example".to_owned(), json!("rpc.example")));
         let provider = Provider::new(url, Some(SecretBytes::take(b"token".to_vec())), Duration::from_secs(1));
         assert_eq!(provider.shown("bad secret-key, other-secret and token\n"), "bad …, … and … ");
+        assert!(!quantity(&json!("secret-key")).unwrap_err().to_string().contains("secret"));
         for bad in ["secret", "http://rpc.example/secret", "https://a:secret@rpc.example", "ws://127.0.0.1/secret", "https:///secret"] {
             assert!(!bad.parse::<ProviderUrl>().unwrap_err().to_string().contains("secret"), "{bad}");
         }

@@ -1,7 +1,7 @@
 //! The folder in which a node keeps the witnesses of its approvals.
 //!
 //! Each app has its own files, `<app id>-<number>.witness`. When the folder is full, the app that takes the most room loses its oldest
-//! file, so a busy or hostile app cannot push out the history of a quiet one.
+//! file, so one busy or hostile app cannot push out the history of a quiet one. Thousands of apps can, which the metric shows.
 //!
 //! Never: stops a release, or waits for the disk to flush. Source: ADR 0070.
 
@@ -79,6 +79,7 @@ impl Witnesses {
         while files.size_bytes > self.size_bytes_max
             && let Some((app, number)) = files.evict()
         {
+            metrics::counter!("kms_authority_witnesses_total", "outcome" => "evicted").increment(1);
             // An operator may have moved it away.
             let _ = std::fs::remove_file(self.path(app, number));
         }

@@ -321,6 +321,37 @@ fn a_node_gets_no_signature_for_an_outdated_head_or_settled_block() {
 }
 
 #[test]
+fn one_provider_gains_nothing_where_the_others_settle_at_different_times() {
+    let Some(w) = World::allowing("0.5") else { return };
+    let earlier = w.view().unwrap().view.settled;
+    w.request("anvil_mine", json!([4]));
+    let lag = |relay: &Relay| {
+        relay.behave(move |mut request, ask| {
+            let tag = request.pointer_mut("/params/0").filter(|tag| **tag == "finalized");
+            tag.into_iter().for_each(|tag| *tag = json!(format!("{:#x}", earlier.number)));
+            (200, ask(&request))
+        });
+    };
+    // The liar is with the faster provider for the proposer, and with the slower one for a signer.
+    lag(&w.relays[1]);
+    let view = until("a view that waited for the slower provider", Duration::from_secs(20), || {
+        Some(w.view().unwrap().view)
+            .filter(|view| view.settled == earlier)
+            .ok_or(ClusterError::Unexpected { from: "the panel".into(), got: "a later block".into() })
+    });
+    lag(&w.relays[0]);
+    assert_eq!(w.panel().confirm(Grant::Head, &view.unwrap(), None, 0), Ok(Duration::ZERO));
+
+    // It is silent for longer than the time limit of 20 s, unless the test ends its wait.
+    let (end, ended) = std::sync::mpsc::channel::<()>();
+    let (ended, begun) = (std::sync::Mutex::new(ended), std::time::Instant::now());
+    w.relays[0].behave(move |_, _| (503, json!(ended.lock().unwrap().recv_timeout(Duration::from_secs(30)).is_ok())));
+    assert_eq!(w.view().unwrap().view.settled, earlier);
+    assert!(begun.elapsed() < Duration::from_secs(15));
+    drop(end);
+}
+
+#[test]
 fn a_thief_hides_no_call_behind_a_long_log_decoys_or_a_providers_limits() {
     let Some(w) = World::new("0.5") else { return };
     let (rpc, app) = (&w.anvil.rpc, w.contracts.app.to_string());

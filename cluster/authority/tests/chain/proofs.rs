@@ -33,7 +33,7 @@ impl World {
         let (input, gas) = (format!("0x{}", hex::encode(data)), format!("{GAS_MAX:#x}"));
         let call = json!({"from": Address::ZERO.to_string(), "to": to.to_string(), "gas": gas, "data": input});
         let theirs = self.anvil.rpc.request("eth_call", json!([call, format!("{:#x}", block.number)])).map_err(|error| error.to_string());
-        let ours = panel.run(block, Address::ZERO, to, data).unwrap();
+        let ours = panel.run(block, Address::ZERO, to, data).unwrap().outcome;
         let is_equal = match (&ours, &theirs) {
             (Outcome::Returned(ours), Ok(theirs)) => *theirs == format!("0x{}", hex::encode(ours)),
             (Outcome::Reverted(ours), Err(theirs)) => theirs.ends_with(&format!("a revert: {}", revert_reason(ours))),
@@ -187,7 +187,7 @@ fn code_gets_what_nodes_agree_on_and_cannot_catch_the_lack_of_the_rest() {
     ]) {
         let block = w.install(inner, &code);
         // The second try has the proofs of the first.
-        let run = || panel.run(&block, Address::ZERO, outer, &[]);
+        let run = || panel.run(&block, Address::ZERO, outer, &[]).map(|execution| execution.outcome);
         let outcome = run().or_else(|_| run());
         assert!(matches!(&outcome, Ok(Outcome::Failed(what)) if what.starts_with(sentence)), "{code}: {outcome:?}");
     }
@@ -199,7 +199,7 @@ fn a_hostile_app_contract_is_denied_within_50_ms_of_processor_time() {
         let Some(w) = World::allowing(version) else { return };
         let hostile = w.anvil.create("HostileApp", "()", &[]).unwrap();
         w.anvil.rpc.send(w.contracts.kms, "registerApp(address)", &[&hostile.to_string()]).unwrap();
-        for misdeed in 0..=8 {
+        for misdeed in 0..=10 {
             let mut query = w.query(Operation::AppGetKey, None).at(w.view().ok());
             (query.info.app_id, query.info.compose_hash) = (hex::encode(hostile), hex::encode([misdeed; 32]));
             let ask = || {
@@ -309,6 +309,8 @@ fn an_app_that_reads_without_end_uses_up_only_its_own_requests() {
         }));
     assert_eq!(answers.last().unwrap(), "the contract needs more than 64 requests for proofs in one block", "{answers:?}");
     assert!(requests("eth_getProof") <= 64);
+    let on_another_device = w.answer(|query| (query.info.app_id, query.info.device_id) = (hex::encode(greedy), "ee".repeat(32)));
+    assert_eq!(on_another_device, "the contract reverted: no reason");
     w.says("yes");
 }
 
@@ -368,7 +370,7 @@ fn each_approval_is_kept_and_a_busy_app_evicts_only_its_own() {
         w.says("yes");
     }
     let files = kept(data.path());
-    let count = |app| files.iter().filter(|(_, approvals)| approvals[0].guest.appId == app).count();
+    let count = |app| files.iter().filter(|(_, approvals)| approvals[0].app == app).count();
     assert!(count(quiet) == 1 && count(busy) >= 2 && files.iter().map(|(size, _)| size).sum::<usize>() <= 5 * one_bytes);
 
     // A folder that cannot be written stops no guest.

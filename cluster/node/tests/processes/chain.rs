@@ -102,6 +102,9 @@ fn additions_wait_removals_do_not_and_stolen_keys_are_cancelled() {
         o.refuses(&format!("propose add-compose-hash {OTHER} --contract KMS --out x.json"), "has no function add-compose-hash");
         o.refuses(&format!("owners {}", &OTHER[..40]), "has no code in block");
         o.refuses("check http://rpc.example/key", "http only to this machine");
+        let relays = o.anvil.relays().unwrap();
+        relays[0].falsify("eth_getProof", "/result/storageProof", json!([]));
+        o.refuses(&format!("check --contract KMS {}", Vec::from_iter(relays.iter().map(Relay::url)).join(" ")), "gave no proof of slot");
         let manager = o.govern();
         let said = o.shows("owners KMS APP", "4 of 5, delay 172800 s");
         assert!(said.contains("1 of 3, delay 0 s") && !said.contains("warning"), "{said}");
@@ -120,7 +123,10 @@ fn additions_wait_removals_do_not_and_stolen_keys_are_cancelled() {
         assert!(!o.signs(o.safe, "add.execute.json", 4) && !is_allowed());
         o.pass_days(0.02);
         assert!(o.signs(o.safe, "add.execute.json", 4) && is_allowed());
-        o.shows(&format!("propose remove-compose-hash {OTHER} --app-id APP --out remove.json"), "call: execute removeComposeHash");
+        o.shows(&format!("propose remove-compose-hash {IMAGE} --app-id APP --out x.json"), "warning: this call would change nothing");
+        let said =
+            o.shows(&format!("propose remove-compose-hash {OTHER} --app-id APP --out remove.json"), "call: execute removeComposeHash");
+        assert!(!said.contains("warning"), "{said}");
         assert!(o.signs(o.guardian, "remove.json", 1) && !is_allowed());
 
         // A thief has all keys of the Safe, and tries each way round the delay. The guardian cancels them all.
@@ -270,7 +276,8 @@ fn the_chain_decides_and_no_provider_or_node_can_overrule_it() {
     o.tool(&format!("propose register-root-epoch {ca} {k256} none --contract KMS --send-with owner.key")).unwrap();
     for _ in ["OS image", "compose hash"] {
         let said = o.tool(&explain).unwrap_err();
-        o.tool(&format!("{} --send-with owner.key", said.split_once("dstack chain ").unwrap().1.lines().next().unwrap())).unwrap();
+        let remedy = said.split_once("dstack chain ").unwrap().1.lines().next().unwrap();
+        o.tool(&remedy.replace("--out call.json", "--send-with owner.key")).unwrap();
     }
     o.shows(&explain, "allowed=yes");
     (1..=3).for_each(|seat| w.served(seat));
@@ -281,6 +288,7 @@ fn the_chain_decides_and_no_provider_or_node_can_overrule_it() {
         o.anvil.rpc.send(o.contracts.app, &format!("{verb}ComposeHashAtEpochs(uint256,uint256,bytes32)"), &["0", "0", &hash]).unwrap()
     };
     let allowed_at = o.anvil.rpc.request("eth_getBlockByNumber", json!(["latest", false])).unwrap();
+    let during_s = u64::from_str_radix(&allowed_at["timestamp"].as_str().unwrap()[2..], 16).unwrap() + 10;
     let last = w.last_keys(|| list("remove"));
     assert!(last.iter().all(|after| *after <= Duration::from_secs(7)), "{last:?}");
 
@@ -349,10 +357,11 @@ fn the_chain_decides_and_no_provider_or_node_can_overrule_it() {
     let silent = Instant::now();
     assert!(w.refused(3, "CHAIN_STALE").is_none_or(|at| at <= silent + Duration::from_secs(5)));
     crate::releases::audit_verifies(&mut w.cluster);
-    the_audit_repeats_approvals(&mut w, &format!("allowed compose {hash} on OS image {IMAGE}, in blocks "));
+    the_audit_repeats_approvals(&mut w, during_s, &format!("allowed compose {hash} on OS image {IMAGE} by {kms}, in blocks "));
 }
 
-fn the_audit_repeats_approvals(w: &mut World, guest: &str) {
+/// `during_s` is a time between the first view and the last.
+fn the_audit_repeats_approvals(w: &mut World, during_s: u64, guest: &str) {
     let folders = [1, 2, 3].map(|seat| w.cluster.node(seat).data_dir().join(FOLDER));
     let data = w.cluster.node(2).data_dir();
     let verify = |words: &[&str]| {
@@ -371,11 +380,13 @@ fn the_audit_repeats_approvals(w: &mut World, guest: &str) {
     // A node makes up a witness: it has true proofs under a block that no view has, or lacks a proof.
     let file = std::fs::read(std::fs::read_dir(&folders[1]).unwrap().next().unwrap().unwrap().path()).unwrap();
     let true_one = Witness::decode(Reader::new(&file).lp4("witness", Witness::BYTES_MAX).unwrap()).unwrap();
-    let (mut elsewhere, forged) = (true_one.clone(), tempfile::tempdir().unwrap());
-    elsewhere.call.block.hash = [7; 32];
+    let (mut elsewhere, mut ancient, forged) = (true_one.clone(), true_one.clone(), tempfile::tempdir().unwrap());
+    (elsewhere.call.block.hash, elsewhere.call.block.time, ancient.call.block.time) = ([7; 32], during_s, 1);
     let unproven = Witness { proof: Default::default(), ..true_one };
-    assert!(verify(&["--chain", &forged.path().display().to_string()]).unwrap_err().contains("there is no file of witnesses"));
-    for (witness, sentence) in [(elsewhere, "the log has no view of block"), (unproven, "no proof of the account")] {
+    assert!(verify(&["--chain", &forged.path().display().to_string()]).unwrap_err().contains("no witness is at a view of this log"));
+    for (witness, sentence) in
+        [(elsewhere, "the log has no view of block"), (ancient, "no witness is at a view"), (unproven, "no proof of the account")]
+    {
         std::fs::write(forged.path().join("forged.witness"), witness.entry()).unwrap();
         let said = verify(&["--chain", &forged.path().display().to_string()]).unwrap_err();
         assert!(said.contains(sentence), "{said}");

@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
 use dstack_audit::LogVerifier;
+use dstack_onchain::Address;
 use dstack_onchain::witness::{self, Approval, FILE_BYTES_MAX, FOLDER, SUFFIX};
-use dstack_protocol::chain::{Block, ChainSettings, Grant, SignedView};
+use dstack_protocol::chain::{BLOCK_AHEAD_S_MAX, Block, ChainSettings, Grant, SignedView};
 use dstack_protocol::codec::sha256;
 use dstack_protocol::governance::{ActionKind, Entry};
 use dstack_protocol::log::{Record, RecordKind};
@@ -44,8 +45,10 @@ pub(super) struct Witnesses {
     approved: HashMap<Place, Approved>,
     /// The proposed settings, by the hash of their action. A view's signatures tell which were in force.
     proposed: Vec<([u8; 32], ChainSettings)>,
-    /// The times of the first and the last view's head.
+    /// The times between which each block that decided is in a view that has been read.
     span_s: Option<(u64, u64)>,
+    /// The log time from which the last view serves no more, seconds.
+    expiry_s: u64,
     /// The apps that have an approval at the last view.
     allowed: BTreeSet<App>,
     /// The releases since that view that have none. A holder may have judged them at the next view.
@@ -55,10 +58,8 @@ pub(super) struct Witnesses {
 
 #[derive(Default, Serialize)]
 pub(super) struct Findings {
-    /// By app id in hex.
+    /// The apps that had an approval or a release since the first view, by their id in hex.
     apps: BTreeMap<String, AppFindings>,
-    /// Releases since the first view for apps without any witness, such as those with a policy of their own.
-    other_releases: u64,
     blocks_outside_log: u64,
     torn_tail_bytes: usize,
 }
@@ -67,7 +68,7 @@ pub(super) struct Findings {
 struct AppFindings {
     releases: u64,
     releases_without_witness: u64,
-    /// The first and the last block of each pair of compose hash and OS image.
+    /// The first and the last block of each compose hash, OS image and contract.
     guests: BTreeMap<String, (u64, u64)>,
 }
 
@@ -81,21 +82,24 @@ impl Witnesses {
             let repeated = witness::repeat(&files::read(&path, FILE_BYTES_MAX)?);
             let (approvals, torn_bytes) = repeated.map_err(|error| Failure::wrong(format!("{}: {error}", path.display()), EVIDENCE))?;
             findings.torn_tail_bytes += torn_bytes;
-            for Approval { chain_id, contract, block, guest } in approvals {
+            for Approval { chain_id, contract, block, app, compose_hash, os_image_hash } in approvals {
                 let place = approved.entry((chain_id, contract.into_array(), block)).or_default();
-                place.guests.insert((guest.appId.into_array(), guest.composeHash.0, guest.osImageHash.0));
+                place.guests.insert((app.into_array(), compose_hash.0, os_image_hash.0));
                 place.file.clone_from(&path);
-                findings.apps.entry(hex::encode(guest.appId)).or_default();
             }
         }
         let recovered = folder.recovery.as_deref().and_then(|(_, definition)| definition.base()?.chain());
         let (proposed, allowed, pending) =
             (Vec::from_iter(recovered.map(|(settings, hash)| (hash, settings))), BTreeSet::new(), BTreeMap::new());
-        Ok(Self { cluster_id: folder.cluster_id, approved, proposed, span_s: None, allowed, pending, findings })
+        Ok(Self { cluster_id: folder.cluster_id, approved, proposed, span_s: None, expiry_s: 0, allowed, pending, findings })
     }
 
     /// Takes the record that `verifier` has just verified.
     pub(super) fn follow(&mut self, verifier: &LogVerifier, record: &[u8], body: &[u8]) {
+        if verifier.log_time().0 / 1000 > self.expiry_s {
+            self.allowed.clear();
+            self.settle();
+        }
         match Record::decode(record).ok().filter(|record| record.outcome == 0).map(|record| record.kind) {
             Some(RecordKind::Governance) => {
                 if let Ok(Entry::Propose { action, .. }) = Entry::decode(body)
@@ -117,9 +121,11 @@ impl Witnesses {
             let bytes = view.signed_bytes(&self.cluster_id, action_hash);
             !signatures.is_empty() && signatures.iter().all(|(index, sig)| verifier.has_signed(*index, &bytes, sig))
         };
-        self.span_s = Some((self.span_s.map_or(view.head.time, |(first_s, _)| first_s), view.head.time));
         self.allowed.clear();
         if let Some((_, settings)) = self.proposed.iter().rev().find(|(action_hash, _)| is_signed(action_hash)) {
+            let last_s = if settings.grant == Grant::Head { view.head.time } else { view.settled.time };
+            self.span_s = Some((self.span_s.map_or(view.head.time, |(first_s, _)| first_s), last_s));
+            self.expiry_s = view.head.time.saturating_add(u64::from(settings.age_s) + BLOCK_AHEAD_S_MAX);
             let mut apps_at = |block| {
                 let approved = self.approved.get_mut(&(settings.chain_id, settings.kms_contract, block))?;
                 approved.is_in_log = true;
@@ -132,13 +138,8 @@ impl Witnesses {
     }
 
     fn release(&mut self, app: App) {
-        match self.findings.apps.get_mut(&hex::encode(app)) {
-            Some(of_app) => {
-                of_app.releases += 1;
-                *self.pending.entry(app).or_default() += u64::from(!self.allowed.contains(&app));
-            }
-            None => self.findings.other_releases += 1,
-        }
+        self.findings.apps.entry(hex::encode(app)).or_default().releases += 1;
+        *self.pending.entry(app).or_default() += u64::from(!self.allowed.contains(&app));
     }
 
     fn settle(&mut self) {
@@ -147,22 +148,25 @@ impl Witnesses {
         }
     }
 
-    /// Fails for a witness from the time of the log's views that is at none of them.
+    /// Fails for a witness from the time of the log's views that is at none of them, and if no witness counts.
     pub(super) fn finish(mut self) -> Result<Findings, Failure> {
         self.settle();
+        let is_empty = !self.approved.values().any(|approved| approved.is_in_log);
         for ((chain_id, contract, block), Approved { guests, file, is_in_log }) in self.approved {
-            if !is_in_log && self.span_s.is_some_and(|(first_s, last_s)| (first_s..=last_s).contains(&block.time)) {
+            if !is_in_log && self.span_s.is_some_and(|(first_s, last_s)| first_s < block.time && block.time < last_s) {
                 let place = format!("block {} of chain {chain_id} for the contract {}", block.number, hex::encode(contract));
                 return Err(Failure::wrong(format!("{}: the log has no view of {place}", file.display()), EVIDENCE));
             }
             self.findings.blocks_outside_log += u64::from(!is_in_log);
             for (app, compose_hash, os_image) in guests.into_iter().filter(|_| is_in_log) {
-                let guest = format!("compose {} on OS image {}", hex::encode(compose_hash), hex::encode(os_image));
+                let guest =
+                    format!("compose {} on OS image {} by {}", hex::encode(compose_hash), hex::encode(os_image), Address::from(contract));
                 let blocks = self.findings.apps.entry(hex::encode(app)).or_default().guests.entry(guest).or_insert((u64::MAX, 0));
                 *blocks = (blocks.0.min(block.number), blocks.1.max(block.number));
             }
         }
-        Ok(self.findings)
+        let hint = "bring the archive up to date, or give the witnesses of a node that has served apps of a chain in this log's time";
+        if is_empty { Err(Failure::unable("no witness is at a view of this log", hint)) } else { Ok(self.findings) }
     }
 }
 
@@ -175,8 +179,7 @@ impl Findings {
         }
         let without: u64 = self.apps.values().map(|app| app.releases_without_witness).sum();
         for (count, what) in [
-            (without, "releases lack a witness: the holders refused them, other nodes have it, or its file was removed"),
-            (self.other_releases, "releases were for apps without any witness, such as those with a policy of their own"),
+            (without, "releases lack a witness: it is lost or on other nodes, the holders refused, or the app asks no contract"),
             (self.blocks_outside_log, "blocks of witnesses are from before or after the views of this log, and prove nothing"),
             (self.torn_tail_bytes as u64, "bytes of unfinished witnesses were not read"),
         ] {
@@ -186,7 +189,7 @@ impl Findings {
     }
 }
 
-/// The files of witnesses in these folders. A verification of none would pass for a success.
+/// The files of witnesses in these folders.
 fn list(dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
     let hint = format!("give --chain the folder `{FOLDER}` from the data folder of a node that has served apps of a chain");
     let mut paths = Vec::new();
@@ -196,5 +199,5 @@ fn list(dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
             paths.extend(Some(entry.map_err(unreadable)?.path()).filter(|path| path.to_string_lossy().ends_with(SUFFIX)));
         }
     }
-    if paths.is_empty() { Err(Failure::unable("there is no file of witnesses", &hint)) } else { Ok(paths) }
+    Ok(paths)
 }

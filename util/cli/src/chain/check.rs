@@ -4,10 +4,11 @@ use std::time::Instant;
 
 use dstack_authority::AuthorityError;
 use dstack_authority::chain::{Panel, Provider};
-use dstack_onchain::Address;
+use dstack_onchain::{Address, address};
 use dstack_protocol::chain::Grant;
 use dstack_protocol::printable::line;
 use dstack_runtime::clock::{Clock as _, SystemClock};
+use serde_json::json;
 
 use super::reading::{Reading, chain_of};
 use crate::failure::{CommandResult, Failure};
@@ -21,13 +22,16 @@ pub(crate) struct Arguments {
     /// URLs of the providers.
     #[arg(env = "DSTACK_PROVIDERS", hide_env_values = true, value_delimiter = ',', required = true)]
     url: Vec<String>,
+    /// The contract whose code and storage they must prove. Give the KMS contract, because the default has no storage.
+    #[arg(long, value_parser = address, value_name = "ADDRESS", default_value = "0x4e59b44847b379578588920ca78fbf26c0b4956c")]
+    contract: Address,
 }
 
 pub(super) fn run(arguments: &Arguments) -> CommandResult {
     let reading = Reading::new(chain_of(&arguments.url)?, None, Grant::Head)?;
     let (mut rows, mut faults) = (Vec::new(), Vec::new());
     for provider in reading.chain.providers() {
-        let row = examine(&reading, provider).unwrap_or_else(|error| {
+        let row = examine(&reading, provider, arguments.contract).unwrap_or_else(|error| {
             faults.push(line(&error.to_string()));
             ["unfit", "-", "-", "-"].map(str::to_owned)
         });
@@ -46,12 +50,15 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
     }
 }
 
-/// A node needs equal blocks, and proofs by block hash for as long as a view serves. Only `--grant finalized` needs the older state.
-fn examine(reading: &Reading, provider: &std::sync::Arc<Provider>) -> Result<[String; 4], AuthorityError> {
+/// A node needs equal blocks, logs, and proofs by block hash for as long as a view serves. Only `--grant finalized` needs the older state.
+fn examine(reading: &Reading, provider: &std::sync::Arc<Provider>, contract: Address) -> Result<[String; 4], AuthorityError> {
     let (alone, view) = (|| Panel::new(vec![provider.clone()], 1, reading.chain_id), &reading.view);
     alone().confirm(Grant::Head, view, None, 0).map_err(|error| AuthorityError::Chain(format!("{}: {error}", provider.host())))?;
+    let head = format!("{:#x}", view.head.number);
+    provider.request("eth_getLogs", &json!([{"address": contract.to_string(), "fromBlock": head, "toBlock": head}]))?;
     // Each panel has its own cache.
-    let prove = |block| alone().code(block, Address::ZERO);
+    let prove = |block| alone().implementation(block, contract);
+    alone().code(&view.head, contract)?;
     let (earlier, begun) = (alone().block(view.head.number.saturating_sub(PROOF_WINDOW).max(1))?, Instant::now());
     prove(&view.head)?;
     let time = format!("{} ms", begun.elapsed().as_millis());

@@ -71,8 +71,8 @@ fn send(reading: &Reading, account: &Account, call: &Call) -> Result<String, Fai
     let (from, prefixed) = (account.address().to_string(), |bytes: &[u8]| format!("0x{}", hex::encode(bytes)));
     let trial = json!([{"from": from, "to": call.to.to_string(), "data": prefixed(&call.data)}]);
     let gas = provider.request_number("eth_estimateGas", &trial).map_err(|error| {
-        let outcome = reading.panel.head().and_then(|head| reading.panel.run(&head, account.address(), call.to, &call.data));
-        outcome.ok().and_then(|outcome| failure_of(&outcome)).unwrap_or_else(|| error.into())
+        let trial = reading.panel.head().and_then(|head| reading.panel.run(&head, account.address(), call.to, &call.data));
+        trial.ok().and_then(|trial| failure_of(&trial.outcome)).unwrap_or_else(|| error.into())
     })?;
     let envelope = Envelope {
         chain_id: reading.chain_id,

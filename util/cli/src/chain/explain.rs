@@ -95,13 +95,13 @@ fn root_hashes(nodes: &Nodes) -> Result<Vec<[u8; 32]>, Failure> {
 
 /// The call that answers a reason of dstack's contracts.
 fn remedy(reason: &str, info: &BootInfo, kms: Address) -> String {
-    let of_app = |call: &str| format!("dstack chain propose {call} --app-id {}", info.app_id);
+    let of_app = |call: &str| format!("dstack chain propose {call} --app-id {} --out call.json", info.app_id);
     match reason {
         "Compose hash not allowed" => of_app(&format!("add-compose-hash {}", info.compose_hash)),
         "Device not allowed" => of_app(&format!("add-device {}", info.device_id)),
         "TEE variant not allowed" => of_app(&format!("set-allowed-tee-variants '[{}]'", info.tee_variant)),
         "TCB status is not up to date" => format!("update the host, or: {}", of_app("set-require-tcb-up-to-date false")),
-        "OS image is not allowed" => format!("dstack chain propose add-os-image {} --contract {kms}", info.os_image_hash),
+        "OS image is not allowed" => format!("dstack chain propose add-os-image {} --contract {kms} --out call.json", info.os_image_hash),
         "App not registered" => format!("anybody can call registerApp(0x{}) of {kms}", info.app_id),
         _ if reason.starts_with("allowed now") => "wait until its block is settled".to_owned(),
         _ => "ask the owner of the app's contract".to_owned(),

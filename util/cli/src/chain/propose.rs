@@ -137,10 +137,16 @@ fn encode(reading: &Reading, arguments: &Arguments, signatures: &[&str], owner: 
         if target == owner {
             return if Role::Admin.functions().any(|own| own == *signature) { Ok(data) } else { break };
         }
-        match reading.panel.run(&reading.view.head, owner, target, &data)? {
-            Outcome::Reverted(reason) if reason.is_empty() => {}
-            outcome => return failure_of(&outcome).map_or(Ok(data), Err),
+        let trial = reading.panel.run(&reading.view.head, owner, target, &data)?;
+        match trial.outcome {
+            Outcome::Reverted(reason) if reason.is_empty() => continue,
+            // A mistyped removal must not pass for one that has worked.
+            Outcome::Returned(_) if !trial.changes_storage => {
+                eprintln!("warning: this call would change nothing in block {}; check the value and the address", reading.view.head.number);
+            }
+            _ => {}
         }
+        return failure_of(&trial.outcome).map_or(Ok(data), Err);
     }
     let hint = "check the address: compose hashes belong to an app, and OS images to the KMS, which needs a root epoch first from 0.6.4 on";
     Err(Failure::wrong(format!("{target} has no function {}, or refuses it without a reason", arguments.function), hint))
