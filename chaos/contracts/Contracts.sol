@@ -204,7 +204,7 @@ contract HostileApp {
     function isAppAllowed(AppBootInfo calldata info) external pure returns (bool, string memory) {
         uint8 misdeed = uint8(info.composeHash[0]);
         while (misdeed == 0) {}
-        if (misdeed >= 9) return (false, misdeed == 9 ? "Root epoch not registered" : "Invalid launch ticket");
+        if (misdeed == 9 || misdeed == 10) return (false, misdeed == 9 ? "Root epoch not registered" : "Invalid launch ticket");
         assembly {
             switch misdeed
             case 1 { mstore(0x100000000, 1) }
@@ -214,6 +214,7 @@ contract HostileApp {
             case 5 { invalid() }
             case 6 { revert(0, 0) }
             case 7 { mstore(0, 0) mstore(32, 64) mstore(64, 20000) return(0, 20096) }
+            case 11 { for {} 1 {} { mstore(0, keccak256(0, 16000)) } }
         }
         revert("\x1b[2Jno\n");
     }

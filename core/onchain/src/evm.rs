@@ -13,8 +13,9 @@ use revm::context::{Context, ContextTr as _, Evm, TxEnv};
 use revm::database_interface::{DBErrorMarker, Database};
 use revm::handler::instructions::EthInstructions;
 use revm::handler::{EthFrame, Handler as _, MainnetContext, MainnetHandler, PrecompileProvider, precompile_output_to_interpreter_result};
+use revm::interpreter::instructions::system;
 use revm::interpreter::interpreter::EthInterpreter;
-use revm::interpreter::{CallInputs, Instruction, InstructionContext, InstructionResult, InterpreterResult};
+use revm::interpreter::{CallInputs, Instruction, InstructionContext, InstructionResult, InterpreterResult, gas};
 use revm::precompile::{hash, identity, secp256k1};
 use revm::primitives::AddressSet;
 use revm::primitives::hardfork::SpecId;
@@ -28,6 +29,8 @@ pub const GAS_MAX: u64 = 3_000_000;
 const RESULT_BYTES_MAX: usize = 32 * 1024;
 /// Limit on the signatures that one call recovers. Their gas is low for the time that they take.
 const RECOVERIES_MAX: usize = 16;
+/// Limit on the blocks of 136 bytes that one call hashes with Keccak, for the same reason.
+const HASHED_BLOCKS_MAX: usize = 4096;
 /// The rules of the EVM. Kept witnesses are repeated under them, so a later fork needs a new version of their format.
 const SPEC: SpecId = SpecId::OSAKA;
 /// The instructions that read parts of a block on which nodes do not agree.
@@ -68,13 +71,15 @@ impl Call {
     /// # Errors
     /// [`ProofError::Missing`] or [`ProofError::Malformed`]. A limit that the contract exceeds is an outcome.
     pub fn run(&self, source: Source<'_>) -> Result<Execution, ProofError> {
-        let mut context: Host<'_> = Context::new(Accounts(ProvenState::new(self.block.state_root, source)), SPEC);
+        let mut context: Host<'_> =
+            Context::new(Accounts { state: ProvenState::new(self.block.state_root, source), hashed_blocks: 0 }, SPEC);
         context.cfg.chain_id = self.chain_id;
         (context.block.number, context.block.timestamp) = (U256::from(self.block.number), U256::from(self.block.time));
         let data = Bytes::copy_from_slice(&self.data);
         context.tx = TxEnv { caller: self.from, kind: self.to.into(), data, gas_limit: GAS_MAX, ..TxEnv::default() };
         let mut instructions = EthInstructions::new_mainnet_with_spec(SPEC);
         UNKNOWN_PARTS.into_iter().for_each(|code| instructions.insert_instruction(code, Instruction::new(refuse), 0));
+        instructions.insert_instruction(opcode::KECCAK256, Instruction::new(keccak), gas::KECCAK256 as u16);
         let mut evm: Evm<_, _, _, _, EthFrame<EthInterpreter>> = Evm::new(context, instructions, Precompiles::default());
         // A system call has no fees and no nonce, so it needs no proof of its sender.
         let outcome = match MainnetHandler::<_, EVMError<Stop>, _>::default().run_system_call(&mut evm) {
@@ -90,7 +95,7 @@ impl Call {
         };
         let journal = evm.ctx.journaled_state;
         let changes_storage = journal.inner.state.values().any(|account| account.changed_storage_slots().next().is_some());
-        Ok(Execution { outcome, proof: journal.database.0.into_proof(), changes_storage })
+        Ok(Execution { outcome, proof: journal.database.state.into_proof(), changes_storage })
     }
 }
 
@@ -103,24 +108,42 @@ enum Stop {
     Unproven(#[from] ProofError),
     #[error("reads more of a block than its number and time")]
     UnknownPart,
+    #[error("hashes more than {HASHED_BLOCKS_MAX} blocks with Keccak")]
+    Hashing,
 }
 
 impl DBErrorMarker for Stop {}
 
-fn refuse(context: InstructionContext<'_, Host<'_>, EthInterpreter>) -> Result<(), InstructionResult> {
-    *context.host.error() = Err(Stop::UnknownPart.into());
+type Step<'a, 'b> = InstructionContext<'a, Host<'b>, EthInterpreter>;
+
+fn stop(host: &mut Host<'_>, reason: Stop) -> Result<(), InstructionResult> {
+    *host.error() = Err(reason.into());
     Err(InstructionResult::FatalExternalError)
 }
 
-struct Accounts<'a>(ProvenState<'a>);
+fn refuse(step: Step<'_, '_>) -> Result<(), InstructionResult> {
+    stop(step.host, Stop::UnknownPart)
+}
+
+fn keccak(Step { interpreter, host }: Step<'_, '_>) -> Result<(), InstructionResult> {
+    let size_bytes: usize = interpreter.stack.peek(1)?.saturating_to();
+    system::keccak256(Step { interpreter, host: &mut *host })?;
+    host.db_mut().hashed_blocks += size_bytes / 136 + 1;
+    if host.db().hashed_blocks > HASHED_BLOCKS_MAX { stop(host, Stop::Hashing) } else { Ok(()) }
+}
+
+struct Accounts<'a> {
+    state: ProvenState<'a>,
+    hashed_blocks: usize,
+}
 
 impl Database for Accounts<'_> {
     type Error = Stop;
 
     /// The code comes with its account, because providers give it only by address.
     fn basic(&mut self, address: Address) -> Result<Option<AccountInfo>, Stop> {
-        let Some(account) = self.0.account(address)? else { return Ok(None) };
-        let code = self.0.code(address)?;
+        let Some(account) = self.state.account(address)? else { return Ok(None) };
+        let code = self.state.code(address)?;
         // Code from before EIP-3541 may begin like a delegation without being one.
         let code = Bytecode::new_raw_checked(code.clone()).unwrap_or_else(|_| Bytecode::new_legacy(code));
         Ok(Some(AccountInfo::new(account.balance, account.nonce, account.code_hash, code)))
@@ -131,7 +154,7 @@ impl Database for Accounts<'_> {
     }
 
     fn storage(&mut self, address: Address, slot: U256) -> Result<U256, Stop> {
-        Ok(self.0.slot(address, slot)?)
+        Ok(self.state.slot(address, slot)?)
     }
 
     fn block_hash(&mut self, _: u64) -> Result<B256, Stop> {

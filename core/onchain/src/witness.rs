@@ -1,6 +1,7 @@
 //! Witnesses: the calls by which a contract allowed guests, with the proofs from which anybody can repeat them.
 //!
-//! A file is `{ lp4(Witness) }*`. Each witness has only the preimages that no earlier one in its file has.
+//! A file is `{ check(4) ‖ lp4(Witness) }*`, where `check` is the complement of the length, so that a damaged length hides nothing.
+//! Each witness has only the preimages that no earlier one in its file has.
 //!
 //! Never: tells whether a block is the chain's, or whether a guest was what the call says. Source: ADR 0070.
 
@@ -21,7 +22,7 @@ pub const SUFFIX: &str = ".witness";
 /// A file that has reached this size gets no further witness, bytes.
 pub const FILE_FULL_BYTES: usize = 1024 * 1024;
 /// Largest file, bytes.
-pub const FILE_BYTES_MAX: usize = FILE_FULL_BYTES + 4 + Witness::BYTES_MAX;
+pub const FILE_BYTES_MAX: usize = FILE_FULL_BYTES + 8 + Witness::BYTES_MAX;
 /// Longest calldata. Strings that overlap in it take quadratic memory when they are decoded.
 const DATA_BYTES_MAX: usize = 16 * 1024;
 const LABEL: &str = "DKMS-V1-WITNESS";
@@ -73,20 +74,23 @@ impl Witness {
     /// Its entry in a file.
     #[must_use]
     pub fn entry(&self) -> Vec<u8> {
-        let mut w = Writer::default();
-        w.lp4(&self.encode());
+        let (mut w, encoded) = (Writer::default(), self.encode());
+        w.u32(!(encoded.len() as u32)).lp4(&encoded);
         w.into_bytes()
     }
 }
 
-/// Repeats each call of a file. It also returns the size of an unfinished entry at the end, which a crash may leave.
+/// Repeats each call of a file. It also returns the size of an unfinished entry or of zeros at the end, which a crash may leave.
 pub fn repeat(mut file: &[u8]) -> Result<(Vec<Approval>, usize), WitnessError> {
     let (mut approvals, mut known) = (Vec::new(), Preimages::default());
     loop {
         let mut r = Reader::new(file);
-        let Witness { call, proof } = match r.lp4("witness", Witness::BYTES_MAX) {
-            // A damaged length must not hide the later entries.
-            Err(DecodeError::Truncated { .. }) if file.windows(LABEL.len()).filter(|part| *part == LABEL.as_bytes()).count() <= 1 => {
+        let entry = r.u32("check").and_then(|check| match r.u32("length")? {
+            length if length == !check => r.take("witness", length as usize),
+            _ => Err(DecodeError::Field { field: "length", reason: "differs from its check" }),
+        });
+        let Witness { call, proof } = match entry {
+            Err(error) if matches!(error, DecodeError::Truncated { .. }) || file.iter().all(|byte| *byte == 0) => {
                 return Ok((approvals, file.len()));
             }
             entry => Witness::decode(entry?)?,

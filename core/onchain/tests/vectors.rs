@@ -58,10 +58,11 @@ fn a_kept_witness_is_repeated_and_needs_each_of_its_parts() {
     let file = kept_file();
     let (approvals, torn_bytes) = repeat(&[&file[..], &file[..100]].concat()).unwrap();
     assert_eq!((approvals.len(), approvals[0].chain_id, approvals[0].compose_hash.0, torn_bytes), (1, 31_337, [0xc0; 32], 100));
-    let too_long = [&[0, 1], &file[2..], &file[..]].concat();
+    let too_long = [&file[..4], &[0, 1], &file[6..], &file[..]].concat();
     assert!(matches!(repeat(&too_long), Err(WitnessError::Undecodable(_))), "a damaged length is no torn end");
+    assert_eq!(repeat(&[&file[..], &[0; 4096]].concat()), Ok((approvals, 4096)));
 
-    let witness = Witness::decode(&file[4..]).unwrap();
+    let witness = Witness::decode(&file[8..]).unwrap();
     assert_eq!(witness.entry(), file);
     for (left_out, _) in witness.proof.iter() {
         let proof = witness.proof.iter().filter(|(hash, _)| *hash != left_out).map(|(_, bytes)| bytes.clone()).collect();

@@ -15,6 +15,18 @@ pub(super) const CATCH_UP: Duration = Duration::from_millis(300);
 /// How far the settled block of another node's view may be behind, seconds. A node could otherwise hold it back for ever.
 const SETTLED_LAG_S_MAX: u64 = 900;
 
+/// How far apart the newest blocks of honest providers may be on a fast chain, seconds.
+const HEADS_APART_S: u64 = 2;
+
+/// What providers claim for a tag. Only `reached` has a quorum behind it.
+#[derive(Clone, Copy)]
+struct Claims {
+    lowest: u64,
+    /// The highest number that a quorum has reached.
+    reached: u64,
+    top: Block,
+}
+
 fn block(answer: Result<Value, Fault>) -> Result<Block, Fault> {
     let answer = answer?;
     let member = |name| answer.get(name).unwrap_or(&Value::Null);
@@ -42,13 +54,14 @@ fn both<A: Send, B>(
 }
 
 impl Panel {
-    /// The lowest number that a provider gives for a tag such as `latest`, and the highest that a quorum has reached.
-    ///
-    /// A silent provider must not delay each view. But where the first answers are far apart on the newest block, a frozen provider may be
-    /// among them, and the slower ones decide.
-    fn heights(&self, tag: &str) -> Result<(u64, u64), AuthorityError> {
+    /// The providers' claims for a tag such as `latest`. While the first answers differ, one of them may be a frozen provider's,
+    /// so it waits for all. Once a quorum has the highest, the rest get `grace`.
+    fn claims(&self, tag: &str, grace: Duration) -> Result<Claims, AuthorityError> {
         let (mut blocks, mut faults, mut deadline) = (Vec::<Block>::new(), Vec::new(), None::<Instant>);
-        let reached = |blocks: &[Block]| blocks.len().checked_sub(self.quorum).and_then(|at| blocks.get(at)).copied();
+        let claims = |blocks: &[Block]| {
+            let reached = blocks.get(blocks.len().checked_sub(self.quorum)?)?.number;
+            Some(Claims { lowest: blocks.first()?.number, reached, top: *blocks.last()? })
+        };
         let answers = self.ask(("eth_getBlockByNumber", json!([tag, false])), block, false);
         while let Some(answer) =
             deadline.map_or_else(|| answers.recv().ok(), |at| answers.recv_timeout(at.saturating_duration_since(Instant::now())).ok())
@@ -57,14 +70,28 @@ impl Panel {
                 Ok(block) => blocks.insert(blocks.partition_point(|other| other.number < block.number), block),
                 Err(fault) => faults.push(fault),
             }
-            match reached(&blocks).zip(blocks.last()).map(|(reached, top)| top.number - reached.number) {
-                Some(0) if tag == "latest" => break,
-                Some(apart) if apart <= 1 || tag != "latest" => _ = deadline.get_or_insert_with(|| Instant::now() + CATCH_UP),
-                _ => {}
+            if claims(&blocks).is_some_and(|claims| claims.reached == claims.top.number) {
+                deadline.get_or_insert_with(|| Instant::now() + grace);
             }
         }
-        let numbers = blocks.first().zip(reached(&blocks)).map(|(lowest, reached)| (lowest.number, reached.number));
-        numbers.ok_or_else(|| self.no_quorum(&format!("the {tag} block"), &faults))
+        claims(&blocks).ok_or_else(|| self.no_quorum(&format!("the {tag} block"), &faults))
+    }
+
+    /// The block that `choose` takes among the providers that answer in good time, so that a silent one does not delay each view. All are
+    /// asked if that block is below `floor`, or more than one block and `apart_s` behind what one of them claims.
+    fn promptly(
+        &self,
+        (floor, apart_s): (u64, u64),
+        choose: impl Fn(&Self) -> Result<(Block, Claims), AuthorityError>,
+    ) -> Result<Block, AuthorityError> {
+        let is_close = |(block, Claims { top, .. }): &(Block, Claims)| {
+            block.number >= floor && (top.number.saturating_sub(block.number) <= 1 || top.time.saturating_sub(block.time) <= apart_s)
+        };
+        self.without_slow()
+            .and_then(|prompt| choose(&prompt).ok())
+            .filter(is_close)
+            .map_or_else(|| choose(self), Ok)
+            .map(|(block, _)| block)
     }
 
     /// The block with this number on which a quorum agrees.
@@ -82,9 +109,16 @@ impl Panel {
     /// # Errors
     /// [`AuthorityError::Chain`].
     pub fn head(&self) -> Result<Block, AuthorityError> {
-        // A liar can claim a block that only some honest providers have, and then withhold it.
-        let (_, number) = self.heights("latest")?;
-        self.block(number).or_else(|error| self.block(number.saturating_sub(1)).map_err(|_| error))
+        self.head_from(0)
+    }
+
+    fn head_from(&self, floor: u64) -> Result<Block, AuthorityError> {
+        self.promptly((floor, HEADS_APART_S), |panel| {
+            // A liar can claim a block that only some honest providers have, and then withhold it.
+            let claims = panel.claims("latest", Duration::ZERO)?;
+            let earlier = |error| panel.block(claims.reached.saturating_sub(1)).map_err(|_| error);
+            Ok((panel.block(claims.reached).or_else(earlier)?, claims))
+        })
     }
 
     /// Checks that the settled block of the last view is still part of the chain. Later blocks alone would not show its loss.
@@ -106,13 +140,17 @@ impl Panel {
     /// Its settled block is that of the slowest provider, if that is less than `lag_s` behind. Providers settle at different times, and a
     /// liar could otherwise show the later block to the proposer and the earlier one to the signers.
     fn newest(&self, grant: Grant, last: Option<&View>, lag_s: u64) -> Result<View, AuthorityError> {
+        let (floor, grace) = (last.map_or(0, |last| last.settled.number), if lag_s > 0 { CATCH_UP } else { Duration::ZERO });
         let settled = || {
-            let ((lowest, reached), floor) = (self.heights(settled_tag(grant))?, last.map_or(0, |last| last.settled.number));
-            let (lowest, reached) = (lowest.max(floor), self.block(reached.max(floor))?);
-            let slowest = (lag_s > 0 && lowest < reached.number).then(|| self.block(lowest).ok()).flatten();
-            Ok(slowest.filter(|block| reached.time.saturating_sub(block.time) < lag_s).unwrap_or(reached))
+            self.promptly((floor, SETTLED_LAG_S_MAX / 2), |panel| {
+                let claims = panel.claims(settled_tag(grant), grace)?;
+                let (lowest, reached) = (claims.lowest.max(floor), panel.block(claims.reached.max(floor))?);
+                let slowest = (lag_s > 0 && lowest < reached.number).then(|| panel.block(lowest).ok()).flatten();
+                Ok((slowest.filter(|block| reached.time.saturating_sub(block.time) < lag_s).unwrap_or(reached), claims))
+            })
         };
-        let (((), settled), head) = both(|| both(|| self.require_kept(last), settled), || self.head())?;
+        let head = || self.head_from(last.map_or(0, |last| last.head.number));
+        let (((), settled), head) = both(|| both(|| self.require_kept(last), settled), head)?;
         // Some chains settle a block at once, so the answer that came later can be ahead.
         Ok(View { head: if settled.number > head.number { settled } else { head }, settled })
     }

@@ -50,6 +50,13 @@ impl Panel {
         Self { providers, quorum, chain_id, store }
     }
 
+    /// The providers that have not been slow lately, if they are a quorum and not all.
+    pub(super) fn without_slow(&self) -> Option<Self> {
+        let prompt = Vec::from_iter(self.providers.iter().filter(|provider| !provider.was_slow()).cloned());
+        let is_useful = (self.quorum..self.providers.len()).contains(&prompt.len());
+        is_useful.then(|| Self::sharing(prompt, self.quorum, self.chain_id, Arc::clone(&self.store)))
+    }
+
     /// Sends a request to every provider, and returns the answers as they come. A failure is a sentence that names the host.
     pub(super) fn ask<T: PartialEq + Clone + Send + 'static>(
         &self,

@@ -25,6 +25,8 @@ const RUNNING_MAX: usize = 256;
 const FOR_CALLS: [&str; 3] = ["eth_getProof", "eth_getCode", "eth_createAccessList"];
 /// Longest pause that `Retry-After` can ask for, seconds.
 const PAUSE_S_MAX: u64 = 30;
+/// How long a provider counts as slow after it has taken half its time limit for a block.
+const SLOW_FOR: Duration = Duration::from_secs(60);
 const SHOWN_CHARS: usize = 120;
 
 /// The URL of a provider. It is shown and serialized as its host.
@@ -101,6 +103,8 @@ pub struct Provider {
     chain_id: AtomicU64,
     pub(super) running: AtomicUsize,
     paused_until: Mutex<Option<Instant>>,
+    timeout: Duration,
+    slow_at: Mutex<Option<Instant>>,
     standing: Mutex<Standing>,
 }
 
@@ -116,7 +120,8 @@ impl Provider {
             total_timeout: timeout,
         });
         let standing = Mutex::new(Standing { host: url.host.clone(), ..Standing::default() });
-        Self { url, token, client, chain_id: 0.into(), running: 0.into(), paused_until: Mutex::default(), standing }
+        let (chain_id, running, paused_until, slow_at) = Default::default();
+        Self { url, token, client, chain_id, running, paused_until, timeout, slow_at, standing }
     }
 
     #[must_use]
@@ -145,8 +150,21 @@ impl Provider {
         quantity(&self.request(method, params)?).map_err(|fault| AuthorityError::Chain(format!("{} {fault}", self.host())))
     }
 
+    pub(super) fn was_slow(&self) -> bool {
+        lock(&self.slow_at).is_some_and(|at| at.elapsed() < SLOW_FOR)
+    }
+
     /// Sends a request once the provider has said that it serves this chain.
     pub(super) fn send_on(&self, chain_id: u64, method: &str, params: &Value) -> Result<Value, Fault> {
+        let (begun, answer) = (Instant::now(), self.send_checked(chain_id, method, params));
+        // An app can make its proofs slow, but not a block.
+        if method == "eth_getBlockByNumber" && begun.elapsed() > self.timeout / 2 {
+            *lock(&self.slow_at) = Some(Instant::now());
+        }
+        answer
+    }
+
+    fn send_checked(&self, chain_id: u64, method: &str, params: &Value) -> Result<Value, Fault> {
         if self.running.load(Ordering::Acquire) > if FOR_CALLS.contains(&method) { RUNNING_MAX / 2 } else { RUNNING_MAX } {
             return Err(Fault::Other("has too many requests open".to_owned()));
         }

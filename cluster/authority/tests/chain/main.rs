@@ -342,13 +342,30 @@ fn one_provider_gains_nothing_where_the_others_settle_at_different_times() {
     lag(&w.relays[0]);
     assert_eq!(w.panel().confirm(Grant::Head, &view.unwrap(), None, 0), Ok(Duration::ZERO));
 
-    // It is silent for longer than the time limit of 20 s, unless the test ends its wait.
-    let (end, ended) = std::sync::mpsc::channel::<()>();
-    let (ended, begun) = (std::sync::Mutex::new(ended), std::time::Instant::now());
-    w.relays[0].behave(move |_, _| (503, json!(ended.lock().unwrap().recv_timeout(Duration::from_secs(30)).is_ok())));
-    assert_eq!(w.view().unwrap().view.settled, earlier);
-    assert!(begun.elapsed() < Duration::from_secs(15));
+    // It is silent. Once that is known, a view does not wait for it.
+    let chain = Chain::new(w.relays.iter().map(|relay| (relay.url().parse().unwrap(), None)), Duration::from_secs(4)).unwrap();
+    let (panel, (end, ended)) = (chain.panel(&w.settings).unwrap(), std::sync::mpsc::channel::<()>());
+    let ended = std::sync::Mutex::new(ended);
+    w.relays[0].behave(move |_, _| (503, json!(ended.lock().unwrap().recv_timeout(Duration::from_secs(120)).is_ok())));
+    until("a view in less than the time limit", Duration::from_secs(100), || {
+        let (begun, view) = (std::time::Instant::now(), panel.observe(Grant::Head, None));
+        let is_fast = begun.elapsed() < Duration::from_secs(4) && view.as_ref().is_ok_and(|view| view.settled == earlier);
+        is_fast.then_some(()).ok_or(ClusterError::Unexpected { from: "the panel".into(), got: format!("{view:?}") })
+    })
+    .unwrap();
     drop(end);
+}
+
+#[test]
+fn a_provider_that_claims_old_blocks_is_outvoted_by_a_slow_one() {
+    let Some(w) = World::allowing("0.5") else { return };
+    let truth = w.view().unwrap().view;
+    w.relays[1].behave(|request, ask| (std::thread::sleep(Duration::from_millis(500)), (200, ask(&request))).1);
+    for claimed in [truth.head.number - 1, 1] {
+        w.relays[0].freeze(json!(format!("{claimed:#x}")));
+        assert_eq!(w.panel().head(), Ok(truth.head));
+        assert_eq!(w.panel().confirm(Grant::Head, &truth, None, 0), Ok(Duration::ZERO));
+    }
 }
 
 #[test]

@@ -182,6 +182,7 @@ fn code_gets_what_nodes_agree_on_and_cannot_catch_the_lack_of_the_rest() {
         (precompile("6005"), "calls the precompiled contract 0x5, which nodes do not run"),
         (precompile("610100"), "calls the precompiled contract 0x100"),
         (each(&precompile("6001")), "recovers more than 16 signatures"),
+        (each("6020 5f 20"), "hashes more than 4096 blocks"),
         (each("80 54"), "reads more than 64 accounts, 512 slots"),
         (each("80 31"), "reads more than 64 accounts, 512 slots"),
     ]) {
@@ -199,7 +200,7 @@ fn a_hostile_app_contract_is_denied_within_50_ms_of_processor_time() {
         let Some(w) = World::allowing(version) else { return };
         let hostile = w.anvil.create("HostileApp", "()", &[]).unwrap();
         w.anvil.rpc.send(w.contracts.kms, "registerApp(address)", &[&hostile.to_string()]).unwrap();
-        for misdeed in 0..=10 {
+        for misdeed in 0..=11 {
             let mut query = w.query(Operation::AppGetKey, None).at(w.view().ok());
             (query.info.app_id, query.info.compose_hash) = (hex::encode(hostile), hex::encode([misdeed; 32]));
             let ask = || {

@@ -379,7 +379,7 @@ fn the_audit_repeats_approvals(w: &mut World, during_s: u64, guest: &str) {
 
     // A node makes up a witness: it has true proofs under a block that no view has, or lacks a proof.
     let file = std::fs::read(std::fs::read_dir(&folders[1]).unwrap().next().unwrap().unwrap().path()).unwrap();
-    let true_one = Witness::decode(Reader::new(&file).lp4("witness", Witness::BYTES_MAX).unwrap()).unwrap();
+    let true_one = Witness::decode(Reader::new(&file[4..]).lp4("witness", Witness::BYTES_MAX).unwrap()).unwrap();
     let (mut elsewhere, mut ancient, forged) = (true_one.clone(), true_one.clone(), tempfile::tempdir().unwrap());
     (elsewhere.call.block.hash, elsewhere.call.block.time, ancient.call.block.time) = ([7; 32], during_s, 1);
     let unproven = Witness { proof: Default::default(), ..true_one };

@@ -126,13 +126,14 @@ impl Witnesses {
             let last_s = if settings.grant == Grant::Head { view.head.time } else { view.settled.time };
             self.span_s = Some((self.span_s.map_or(view.head.time, |(first_s, _)| first_s), last_s));
             self.expiry_s = view.head.time.saturating_add(u64::from(settings.age_s) + BLOCK_AHEAD_S_MAX);
-            let mut apps_at = |block| {
+            let mut guests_at = |block| {
                 let approved = self.approved.get_mut(&(settings.chain_id, settings.kms_contract, block))?;
                 approved.is_in_log = true;
-                Some(BTreeSet::from_iter(approved.guests.iter().map(|(app, ..)| *app)))
+                Some(approved.guests.clone())
             };
-            let (at_head, settled) = (apps_at(view.head).unwrap_or_default(), apps_at(view.settled).unwrap_or_default());
-            self.allowed = if settings.grant == Grant::Head { at_head } else { &at_head & &settled };
+            let (at_head, settled) = (guests_at(view.head).unwrap_or_default(), guests_at(view.settled).unwrap_or_default());
+            let guests = at_head.iter().filter(|guest| settings.grant == Grant::Head || settled.contains(guest));
+            self.allowed.extend(guests.map(|(app, ..)| *app));
         }
         self.settle();
     }
@@ -155,7 +156,8 @@ impl Witnesses {
         for ((chain_id, contract, block), Approved { guests, file, is_in_log }) in self.approved {
             if !is_in_log && self.span_s.is_some_and(|(first_s, last_s)| first_s < block.time && block.time < last_s) {
                 let place = format!("block {} of chain {chain_id} for the contract {}", block.number, hex::encode(contract));
-                return Err(Failure::wrong(format!("{}: the log has no view of {place}", file.display()), EVIDENCE));
+                let hint = format!("bring the archive up to date; if that does not help, {EVIDENCE}");
+                return Err(Failure::wrong(format!("{}: the log has no view of {place}", file.display()), hint));
             }
             self.findings.blocks_outside_log += u64::from(!is_in_log);
             for (app, compose_hash, os_image) in guests.into_iter().filter(|_| is_in_log) {
@@ -189,14 +191,14 @@ impl Findings {
     }
 }
 
-/// The files of witnesses in these folders.
+/// The files of witnesses in these folders. A pipe is none, because reading it could block for ever.
 fn list(dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
     let hint = format!("give --chain the folder `{FOLDER}` from the data folder of a node that has served apps of a chain");
     let mut paths = Vec::new();
     for dir in dirs {
         let unreadable = |error| Failure::unable(format!("cannot list {}: {error}", dir.display()), &hint);
         for entry in std::fs::read_dir(dir).map_err(unreadable)? {
-            paths.extend(Some(entry.map_err(unreadable)?.path()).filter(|path| path.to_string_lossy().ends_with(SUFFIX)));
+            paths.extend(Some(entry.map_err(unreadable)?.path()).filter(|path| path.is_file() && path.to_string_lossy().ends_with(SUFFIX)));
         }
     }
     Ok(paths)
