@@ -71,6 +71,7 @@ sol! {
 
     interface App {
         function currentAppEpoch() returns (uint256);
+        function allowAnyDevice() returns (bool);
     }
 
     interface Ownable {
@@ -148,9 +149,10 @@ mod tests {
             Kms::rootEpochCountCall::SELECTOR,
             Kms::currentAppEpochCall::SELECTOR,
             App::currentAppEpochCall::SELECTOR,
+            App::allowAnyDeviceCall::SELECTOR,
         ];
         // The first is the interface id that upstream's contracts have as a constant.
-        let theirs = "1e079198 e067ec9d 5e22d373 95d9d342 95f51931 25a992da 8e427962 b6b6d452 13204e16 9db412c3";
+        let theirs = "1e079198 e067ec9d 5e22d373 95d9d342 95f51931 25a992da 8e427962 b6b6d452 13204e16 9db412c3 3440a16a";
         assert_eq!(ours.map(hex::encode).join(" "), theirs);
         // Upstream publishes only the id of the interface of 0.6.4, which also has `currentAppEpoch()`.
         let interface = [KmsWithoutTickets::authorizeAppCall::SELECTOR, App::currentAppEpochCall::SELECTOR].map(u32::from_be_bytes);

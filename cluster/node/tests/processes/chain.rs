@@ -116,6 +116,10 @@ fn additions_wait_removals_do_not_and_stolen_keys_are_cancelled() {
 
         let add = format!("propose add-compose-hash {OTHER} --app-id APP");
         o.shows(&format!("{add} --out add.json"), "delay_s=172800");
+        // The files of a call that waits are needed days later.
+        for (function, file) in [("add-device", "add.json"), ("add-device", "add.other"), ("remove-device", "add.execute.json")] {
+            o.refuses(&format!("propose {function} {OTHER} --app-id APP --out {file}"), "nothing is overwritten");
+        }
         o.refuses(&format!("{add} --send-with owner.key"), "the sender lacks the role");
         assert!(!o.signs(o.safe, "add.json", 3) && !o.signs(o.guardian, "add.json", 1) && !o.signs(o.guardian, "add.execute.json", 1));
         assert!(!o.signs(o.safe, "add.execute.json", 4) && o.signs(o.safe, "add.json", 4));
@@ -156,8 +160,8 @@ fn additions_wait_removals_do_not_and_stolen_keys_are_cancelled() {
         assert!(o.signs(o.safe, "dismiss.json", 4));
         let id = o.shows("owners KMS", "WAITS     revokeRole").split_once("revokeRole").unwrap().1.split_once(", id ").unwrap().1[..66]
             .to_owned();
-        o.shows(&format!("propose cancel {id} --contract KMS --out cancel.json"), "revokeRole");
-        assert!(!o.signs(o.guardian, "cancel.json", 1));
+        o.shows(&format!("propose cancel {id} --contract KMS --out stay.json"), "revokeRole");
+        assert!(!o.signs(o.guardian, "stay.json", 1));
         o.pass_days(7.01);
         assert!(o.signs(o.safe, "dismiss.execute.json", 4));
         o.shows("owners KMS", "warning: nobody else can cancel the calls of the governor");
@@ -274,11 +278,15 @@ fn the_chain_decides_and_no_provider_or_node_can_overrule_it() {
     let roots = outcome(w.cluster.with_genesis(["cluster", "root-epoch"]).unwrap().arg("--pin").arg(pin)).unwrap().1;
     let [ca, k256] = ["ca_pubkey", "k256_pubkey"].map(|name| value(&roots, name).unwrap());
     o.tool(&format!("propose register-root-epoch {ca} {k256} none --contract KMS --send-with owner.key")).unwrap();
-    for _ in ["OS image", "compose hash"] {
-        let said = o.tool(&explain).unwrap_err();
-        let remedy = said.split_once("dstack chain ").unwrap().1.lines().next().unwrap();
-        o.tool(&remedy.replace("--out call.json", "--send-with owner.key")).unwrap();
-    }
+    // One answer names all that is missing, because each addition could wait for days.
+    o.anvil.rpc.send(o.contracts.app, "setAllowAnyDevice(bool)", &["false"]).unwrap();
+    o.refuses(&explain, "and: give --device-id");
+    o.refuses(&format!("{explain} --device-id {OTHER}"), "and: dstack chain propose add-device 0707");
+    o.tool("propose set-allow-any-device true --contract APP --send-with owner.key").unwrap();
+    let said = o.tool(&explain).unwrap_err();
+    let remedies = Vec::from_iter(said.lines().filter_map(|line| line.split_once("dstack chain ")?.1.split(" --out").next()));
+    assert_eq!(remedies.len(), 2, "{said}");
+    remedies.iter().for_each(|remedy| _ = o.tool(&format!("{remedy} --send-with owner.key")).unwrap());
     o.shows(&explain, "allowed=yes");
     (1..=3).for_each(|seat| w.served(seat));
     let (_, meta) = Guests::new(&mut w.cluster);

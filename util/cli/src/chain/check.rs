@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use dstack_authority::AuthorityError;
-use dstack_authority::chain::{Panel, Provider};
+use dstack_authority::chain::{Panel, Provider, SETTLED_LAG_S_MAX};
 use dstack_onchain::{Address, address};
 use dstack_protocol::chain::Grant;
 use dstack_protocol::printable::line;
@@ -63,5 +63,9 @@ fn examine(reading: &Reading, provider: &std::sync::Arc<Provider>, contract: Add
     prove(&view.head)?;
     let time = format!("{} ms", begun.elapsed().as_millis());
     prove(&earlier).map_err(|error| AuthorityError::Chain(format!("{error}; it must keep the state of {PROOF_WINDOW} earlier blocks")))?;
-    Ok(["ok".to_owned(), alone().head()?.number.to_string(), time, if prove(&view.settled).is_ok() { "yes" } else { "no" }.to_owned()])
+    // A view may have an older settled block, and then serves for a while.
+    let (blocks, seconds) = (view.head.number.saturating_sub(view.settled.number), view.head.time.saturating_sub(view.settled.time));
+    let depth = (SETTLED_LAG_S_MAX + 60).saturating_mul(blocks) / seconds.max(1);
+    let oldest = alone().block(view.settled.number.saturating_sub(depth).max(1))?;
+    Ok(["ok".to_owned(), alone().head()?.number.to_string(), time, if prove(&oldest).is_ok() { "yes" } else { "no" }.to_owned()])
 }

@@ -23,7 +23,7 @@ const MINING_S_MAX: u32 = 180;
 #[derive(Args)]
 #[group(required = true, multiple = false)]
 pub(super) struct Destination {
-    /// Write them for Safe's transaction builder.
+    /// Write them to a new file for Safe's transaction builder.
     #[arg(long, value_name = "FILE")]
     pub(super) out: Option<PathBuf>,
     /// Send them through the first provider, signed by the secp256k1 key in this file, which has 64 hex digits.
@@ -53,7 +53,7 @@ fn shown(call: &Call) -> String {
 }
 
 pub(super) fn write(reading: &Reading, path: &Path, name: &str, calls: &[Call]) -> CommandResult {
-    files::replace(path, format!("{:#}\n", safe_batch(reading.chain_id, name, calls)).as_bytes())?;
+    files::write_new(path, format!("{:#}\n", safe_batch(reading.chain_id, name, calls)).as_bytes())?;
     Ok(format!("{}file={}\n", String::from_iter(calls.iter().map(shown)), path.display()))
 }
 

@@ -1,13 +1,15 @@
 //! `dstack chain explain`: the question that a node would ask about a guest.
 
-use dstack_authority::chain::ChainView;
+use dstack_authority::chain::{ChainView, Panel};
 use dstack_authority::{Api, Authority, AuthorityError, BootInfo, Operation, Query, Settings};
+use dstack_onchain::abi::{App, Ownable};
 use dstack_onchain::{Address, address};
-use dstack_protocol::chain::ChainSettings;
+use dstack_protocol::chain::{Block, ChainSettings};
 use dstack_protocol::rpc::PATH_STATUS;
 use dstack_protocol::{Platform, TcbStatus, UnixMillis};
 use serde_json::Value;
 
+use super::propose::trial;
 use super::reading::{Providers, Reading, TIMEOUT, chain_of, majority, settings_of};
 use crate::args;
 use crate::failure::{CommandResult, Failure};
@@ -49,7 +51,8 @@ fn hash(text: &str) -> Result<[u8; 32], String> {
 pub(super) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     let settings = settings_of(&nodes)?;
-    let Reading { chain, view, .. } = Reading::new(chain_of(&arguments.providers.provider)?, Some(settings.chain_id), settings.grant)?;
+    let Reading { chain, panel, view, .. } =
+        Reading::new(chain_of(&arguments.providers.provider)?, Some(settings.chain_id), settings.grant)?;
     let hosts = Vec::from_iter(chain.providers().iter().map(|provider| provider.host().to_owned()));
     let (kms, settings) = (Address::from(settings.kms_contract), ChainSettings { quorum: majority(hosts.len()), hosts, ..settings });
     let tee_variant = arguments.platform.tee_variant().ok_or_else(|| Failure::usage("dstack's contracts do not know this platform", ""))?;
@@ -69,10 +72,14 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
     };
     let api = if arguments.boot_auth { Api::BootAuth } else { Api::Auto };
     let authority = Settings { url: None, api, timeout: TIMEOUT, lease: TIMEOUT, token: None, roots: Vec::new(), plain_http: false };
-    let query = Query::new(info.clone(), Operation::AppGetKey, None, root_hashes(&nodes)?).at(Some(ChainView { settings, view }));
+    let query = Query::new(info, Operation::AppGetKey, None, root_hashes(&nodes)?).at(Some(ChainView { settings, view }));
     let (what, hint) = match Authority::new(authority)?.with_chain(chain).ask(&query, UnixMillis(0)) {
         Ok(_) => return Ok(format!("block={}\nallowed=yes\n", view.head.number)),
-        Err(AuthorityError::Denied { reason }) => (reason.clone(), remedy(&reason, &info, kms)),
+        Err(AuthorityError::Denied { reason }) => {
+            let (first, further) = (remedy(&reason, arguments, kms), further_reasons(&panel, &view.head, arguments, kms));
+            let further = further.filter(|other| *other != reason).map(|other| format!("\nand: {}", remedy(other, arguments, kms)));
+            (reason.clone(), first + &String::from_iter(further))
+        }
         Err(error @ AuthorityError::Root { .. }) => (
             format!("the contract does not have this cluster's roots: {error}"),
             format!(
@@ -93,17 +100,45 @@ fn root_hashes(nodes: &Nodes) -> Result<Vec<[u8; 32]>, Failure> {
     block_on(async { nodes.agreed(PATH_STATUS, COMMAND_TIMEOUT, read).await.map_err(|error| error.failure()) })
 }
 
+/// The reasons that the contracts would give after their first one, which spares the owner a delay for each. A list lacks a value if adding
+/// it would change the contract. Nothing is said about a contract that refuses such a trial.
+fn further_reasons(panel: &Panel, head: &Block, arguments: &Arguments, kms: Address) -> impl Iterator<Item = &'static str> {
+    let app = arguments.app_id;
+    let lacks = |contract, command, value: [u8; 32]| {
+        let owner = panel.read(head, contract, &Ownable::ownerCall).ok().flatten();
+        owner.is_some_and(|owner| {
+            trial(panel, head, (owner, contract), (command, &[hex::encode(value)]), None).is_ok_and(|trial| !trial.changes_nothing)
+        })
+    };
+    let lists_devices = matches!(panel.read(head, app, &App::allowAnyDeviceCall), Ok(Some(false)));
+    let reasons = [
+        lacks(kms, "add-os-image", arguments.os_image).then_some(OS_IMAGE),
+        lacks(app, "add-compose-hash", arguments.compose_hash).then_some(COMPOSE_HASH),
+        (lists_devices && lacks(app, "add-device", arguments.device_id.unwrap_or_default())).then_some(DEVICE),
+    ];
+    reasons.into_iter().flatten()
+}
+
 /// The call that answers a reason of dstack's contracts.
-fn remedy(reason: &str, info: &BootInfo, kms: Address) -> String {
-    let of_app = |call: &str| format!("dstack chain propose {call} --app-id {} --out call.json", info.app_id);
-    match reason {
-        "Compose hash not allowed" => of_app(&format!("add-compose-hash {}", info.compose_hash)),
-        "Device not allowed" => of_app(&format!("add-device {}", info.device_id)),
-        "TEE variant not allowed" => of_app(&format!("set-allowed-tee-variants '[{}]'", info.tee_variant)),
-        "TCB status is not up to date" => format!("update the host, or: {}", of_app("set-require-tcb-up-to-date false")),
-        "OS image is not allowed" => format!("dstack chain propose add-os-image {} --contract {kms} --out call.json", info.os_image_hash),
-        "App not registered" => format!("anybody can call registerApp(0x{}) of {kms}", info.app_id),
+fn remedy(reason: &str, arguments: &Arguments, kms: Address) -> String {
+    let app = hex::encode(arguments.app_id);
+    let call = |command, value: &str, target: &str| format!("dstack chain propose {command} {value} {target} --out {command}.json");
+    let of_app = |command, value: &str| call(command, value, &format!("--app-id {app}"));
+    match (reason, arguments.device_id) {
+        (OS_IMAGE, _) => call("add-os-image", &hex::encode(arguments.os_image), &format!("--contract {kms}")),
+        (COMPOSE_HASH, _) => of_app("add-compose-hash", &hex::encode(arguments.compose_hash)),
+        (DEVICE, Some(device_id)) => of_app("add-device", &hex::encode(device_id)),
+        (DEVICE, None) => "give --device-id, because this app allows only the devices that it lists".to_owned(),
+        ("TEE variant not allowed", _) => {
+            of_app("set-allowed-tee-variants", &format!("'[{}]'", arguments.platform.tee_variant().unwrap_or_default()))
+        }
+        ("TCB status is not up to date", _) => format!("update the host, or: {}", of_app("set-require-tcb-up-to-date", "false")),
+        ("App not registered", _) => format!("anybody can call registerApp(0x{app}) of {kms}"),
         _ if reason.starts_with("allowed now") => "wait until its block is settled".to_owned(),
         _ => "ask the owner of the app's contract".to_owned(),
     }
 }
+
+const OS_IMAGE: &str = "OS image is not allowed";
+const COMPOSE_HASH: &str = "Compose hash not allowed";
+const DEVICE: &str = "Device not allowed";

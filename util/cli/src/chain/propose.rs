@@ -1,11 +1,12 @@
 //! `dstack chain propose`: a call of a contract's owner, in the form that the contract's version and its owner need.
 
-use dstack_authority::chain::Owner;
+use dstack_authority::chain::{Owner, Panel};
 use dstack_onchain::abi::{App, Kms, Manager};
 use dstack_onchain::evm::Outcome;
 use dstack_onchain::functions::{self, Role};
 use dstack_onchain::transaction::Call;
 use dstack_onchain::{Address, B256, SolCall as _, U256, address};
+use dstack_protocol::chain::Block;
 
 use super::destination::{Destination, failure_of, write};
 use super::reading::{Providers, Reading};
@@ -62,17 +63,25 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
         manager @ Owner::Manager(_) => manager,
         _ => panel.owner_of(head, target)?.ok_or_else(|| Failure::wrong(format!("{target} has no owner"), "check the address"))?,
     };
+    let encode = |owner| {
+        let Trial { data, changes_nothing } = trial(panel, head, (owner, target), (name, &arguments.arguments), arguments.epoch)?;
+        // A mistyped removal must not pass for one that has worked.
+        if changes_nothing {
+            eprintln!("warning: this call would change nothing in block {}; check the value and the address", head.number);
+        }
+        Ok::<_, Failure>(data)
+    };
     let Owner::Manager(manager) = owner else {
         if name == "cancel" || arguments.execute {
             return Err(Failure::wrong(format!("no AccessManager owns {target}, so no call waits"), "`dstack chain govern` makes one"));
         }
-        let data = encode(&reading, arguments, &signatures, owner.address())?;
+        let data = encode(owner.address())?;
         return arguments.destination.deliver(&reading, name, &[Call { to: target, meaning: functions::describe(&data), data }]);
     };
     if name == "cancel" {
         return arguments.destination.deliver(&reading, name, &cancellations(&reading, manager, &arguments.arguments)?);
     }
-    let data = encode(&reading, arguments, &signatures, manager)?;
+    let data = encode(manager)?;
     let call = |verb, outer| [Call { to: manager, data: outer, meaning: format!("{verb} {} of {target}", functions::describe(&data)) }];
     let execute = call("execute", Manager::executeCall { target, data: data.clone().into() }.abi_encode());
     let delay_s = delay_s(&reading, manager, target, &data)?;
@@ -80,9 +89,14 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
         return arguments.destination.deliver(&reading, name, &execute);
     }
     let schedule = call("schedule", Manager::scheduleCall { target, data: data.clone().into(), ..Default::default() }.abi_encode());
+    let second = arguments.destination.out.as_ref().map(|path| path.with_extension("execute.json"));
+    // The first file must not get the second one of another call.
+    if let Some(path) = second.as_ref().filter(|path| path.exists()) {
+        return Err(Failure::unable(format!("{} exists", path.display()), "name a new file; nothing is overwritten"));
+    }
     let mut out = arguments.destination.deliver(&reading, name, &schedule)?;
-    if let Some(path) = &arguments.destination.out {
-        out += &write(&reading, &path.with_extension("execute.json"), name, &execute)?;
+    if let Some(path) = &second {
+        out += &write(&reading, path, name, &execute)?;
     }
     Ok(format!("{out}delay_s={delay_s}\n"))
 }
@@ -121,40 +135,44 @@ fn cancellations(reading: &Reading, manager: Address, ids: &[String]) -> Result<
     }
 }
 
-/// The call of the first of `signatures` that the contract has, which a trial in the name of its owner shows.
-fn encode(reading: &Reading, arguments: &Arguments, signatures: &[&str], owner: Address) -> Result<Vec<u8>, Failure> {
-    let target = arguments.contract;
-    for signature in signatures {
-        let mut values = arguments.arguments.clone();
+/// A call that a contract takes from its owner.
+pub(super) struct Trial {
+    data: Vec<u8>,
+    pub(super) changes_nothing: bool,
+}
+
+/// Finds the form of a command such as `add-device` that the contract has, by trying each in the name of its owner.
+pub(super) fn trial(
+    panel: &Panel,
+    head: &Block,
+    (owner, target): (Address, Address),
+    (command, arguments): (&str, &[String]),
+    epoch: Option<u32>,
+) -> Result<Trial, Failure> {
+    for signature in functions::named(command) {
+        let mut values = arguments.to_vec();
         if functions::name(signature).ends_with("AtEpochs") {
-            let Some((current, last)) = epochs(reading, target)? else { continue };
-            let wanted = arguments.epoch.map_or(current, U256::from);
+            let Some((current, last)) = epochs(panel, head, target)? else { continue };
+            let wanted = epoch.map_or(current, U256::from);
             let range = if signature.starts_with("remove") { [U256::ZERO, last] } else { [wanted, wanted] };
             values.splice(..0, range.map(|epoch| epoch.to_string()));
         }
         let data = functions::encode(signature, &values)?;
         // A manager's own functions admit no trial before their delay.
         if target == owner {
-            return if Role::Admin.functions().any(|own| own == *signature) { Ok(data) } else { break };
+            return if Role::Admin.functions().any(|own| own == signature) { Ok(Trial { data, changes_nothing: false }) } else { break };
         }
-        let trial = reading.panel.run(&reading.view.head, owner, target, &data)?;
-        match trial.outcome {
-            Outcome::Reverted(reason) if reason.is_empty() => continue,
-            // A mistyped removal must not pass for one that has worked.
-            Outcome::Returned(_) if !trial.changes_storage => {
-                eprintln!("warning: this call would change nothing in block {}; check the value and the address", reading.view.head.number);
-            }
-            _ => {}
+        let run = panel.run(head, owner, target, &data)?;
+        if run.outcome != Outcome::Reverted(Vec::new()) {
+            return failure_of(&run.outcome).map_or(Ok(Trial { data, changes_nothing: !run.changes_storage }), Err);
         }
-        return failure_of(&trial.outcome).map_or(Ok(data), Err);
     }
     let hint = "check the address: compose hashes belong to an app, and OS images to the KMS, which needs a root epoch first from 0.6.4 on";
-    Err(Failure::wrong(format!("{target} has no function {}, or refuses it without a reason", arguments.function), hint))
+    Err(Failure::wrong(format!("{target} has no function {command}, or refuses it without a reason"), hint))
 }
 
 /// The current epoch of a contract, and the last one that can be written.
-fn epochs(reading: &Reading, contract: Address) -> Result<Option<(U256, U256)>, Failure> {
-    let (panel, head) = (&reading.panel, &reading.view.head);
+fn epochs(panel: &Panel, head: &Block, contract: Address) -> Result<Option<(U256, U256)>, Failure> {
     if let Some(current) = panel.read(head, contract, &App::currentAppEpochCall)? {
         return Ok(Some((current, current.saturating_add(U256::ONE))));
     }
