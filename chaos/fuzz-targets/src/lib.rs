@@ -15,6 +15,7 @@ mod attest_raw;
 mod audit;
 mod boot;
 mod certificates;
+mod chain;
 mod device;
 mod protocol;
 mod prpc;
@@ -47,6 +48,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "prpc", run: prpc::run },
     Target { name: "certificates", run: certificates::run },
     Target { name: "boot", run: boot::run },
+    Target { name: "chain", run: chain::run },
 ];
 
 /// Runs the target of that name.
