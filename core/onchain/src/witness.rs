@@ -25,6 +25,8 @@ pub const FILE_FULL_BYTES: usize = 1024 * 1024;
 pub const FILE_BYTES_MAX: usize = FILE_FULL_BYTES + 8 + Witness::BYTES_MAX;
 /// Longest calldata. Strings that overlap in it take quadratic memory when they are decoded.
 const DATA_BYTES_MAX: usize = 16 * 1024;
+/// The smallest part of a file that a disk can lose, bytes.
+const SECTOR_BYTES: usize = 512;
 const LABEL: &str = "DKMS-V1-WITNESS";
 
 /// `"DKMS-V1-WITNESS" ‖ version(1)=1 ‖ chain_id(8) ‖ Block ‖ contract(20) ‖ lp4(calldata) ‖ Preimages`. The sender is the zero address.
@@ -80,29 +82,34 @@ impl Witness {
     }
 }
 
-/// Repeats each call of a file. It also returns the size of an unfinished entry or of zeros at the end, which a crash may leave.
-pub fn repeat(mut file: &[u8]) -> Result<(Vec<Approval>, usize), WitnessError> {
-    let (mut approvals, mut known) = (Vec::new(), Preimages::default());
+/// Repeats each call of a file. It also returns the size of what a crash has left at the end: a short entry, or one that runs into zeros.
+pub fn repeat(file: &[u8]) -> Result<(Vec<Approval>, usize), WitnessError> {
+    let (mut approvals, mut known, mut r) = (Vec::new(), Preimages::default(), Reader::new(file));
+    let zeros_from = file.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     loop {
-        let mut r = Reader::new(file);
+        let begin = file.len() - r.remaining();
         let entry = r.u32("check").and_then(|check| match r.u32("length")? {
             length if length == !check => r.take("witness", length as usize),
             _ => Err(DecodeError::Field { field: "length", reason: "differs from its check" }),
         });
-        let Witness { call, proof } = match entry {
-            Err(error) if matches!(error, DecodeError::Truncated { .. }) || file.iter().all(|byte| *byte == 0) => {
-                return Ok((approvals, file.len()));
-            }
-            entry => Witness::decode(entry?)?,
-        };
-        known.append(&proof);
-        let number = call.block.number;
-        let execution = call.run(&mut |hash, _| known.get(&hash)).map_err(|source| WitnessError::Unproven { number, source })?;
-        let guest = allowed_guest(&call.data, &execution.outcome).ok_or(WitnessError::NoApproval { number })?;
-        let (app, compose_hash, os_image_hash) = (guest.appId, guest.composeHash, guest.osImageHash);
-        approvals.push(Approval { chain_id: call.chain_id, contract: call.to, block: call.block, app, compose_hash, os_image_hash });
-        file = r.rest();
+        let is_torn = matches!(entry, Err(DecodeError::Truncated { .. }))
+            || zeros_from <= begin
+            || zeros_from.next_multiple_of(SECTOR_BYTES) < file.len() - r.remaining();
+        match entry.and_then(Witness::decode).map_err(WitnessError::from).and_then(|witness| approval(witness, &mut known)) {
+            Ok(approval) => approvals.push(approval),
+            Err(_) if is_torn => return Ok((approvals, file.len() - begin)),
+            Err(error) => return Err(error),
+        }
     }
+}
+
+fn approval(Witness { call, proof }: Witness, known: &mut Preimages) -> Result<Approval, WitnessError> {
+    known.append(&proof);
+    let number = call.block.number;
+    let execution = call.run(&mut |hash, _| known.get(&hash)).map_err(|source| WitnessError::Unproven { number, source })?;
+    let guest = allowed_guest(&call.data, &execution.outcome).ok_or(WitnessError::NoApproval { number })?;
+    let (app, compose_hash, os_image_hash) = (guest.appId, guest.composeHash, guest.osImageHash);
+    Ok(Approval { chain_id: call.chain_id, contract: call.to, block: call.block, app, compose_hash, os_image_hash })
 }
 
 /// The guest of a call to a `DstackKms` of any version, if the outcome allows it.

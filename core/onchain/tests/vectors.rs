@@ -60,7 +60,11 @@ fn a_kept_witness_is_repeated_and_needs_each_of_its_parts() {
     assert_eq!((approvals.len(), approvals[0].chain_id, approvals[0].compose_hash.0, torn_bytes), (1, 31_337, [0xc0; 32], 100));
     let too_long = [&file[..4], &[0, 1], &file[6..], &file[..]].concat();
     assert!(matches!(repeat(&too_long), Err(WitnessError::Undecodable(_))), "a damaged length is no torn end");
-    assert_eq!(repeat(&[&file[..], &[0; 4096]].concat()), Ok((approvals, 4096)));
+    assert_eq!(repeat(&[&file[..], &[0; 4096]].concat()), Ok((approvals.clone(), 4096)));
+    let mut crashed = file.repeat(2);
+    crashed[(file.len() + 100).next_multiple_of(512)..].fill(0);
+    assert_eq!(repeat(&crashed), Ok((approvals, file.len())), "its last sectors were not written");
+    assert!(repeat(&[&crashed[..], &file[..]].concat()).is_err(), "zeros before the end are damage");
 
     let witness = Witness::decode(&file[8..]).unwrap();
     assert_eq!(witness.entry(), file);

@@ -1,6 +1,6 @@
 //! The blocks that a quorum of providers shows, and the check of a view that another node proposes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_protocol::chain::{Block, Grant, View};
 use serde_json::{Value, json};
@@ -9,11 +9,11 @@ use super::panel::Panel;
 use super::provider::{Fault, bytes, quantity};
 use crate::error::AuthorityError;
 
-/// How long a provider is given to get a block that others have, or to answer after a quorum has.
+/// How long a provider is given to get a block that others have.
 pub(super) const CATCH_UP: Duration = Duration::from_millis(300);
 
 /// How far the settled block of another node's view may be behind, seconds. A node could otherwise hold it back for ever.
-const SETTLED_LAG_S_MAX: u64 = 900;
+pub const SETTLED_LAG_S_MAX: u64 = 900;
 
 /// How far apart the newest blocks of honest providers may be on a fast chain, seconds.
 const HEADS_APART_S: u64 = 2;
@@ -25,6 +25,8 @@ struct Claims {
     /// The highest number that a quorum has reached.
     reached: u64,
     top: Block,
+    /// Whether each provider has answered or failed.
+    are_complete: bool,
 }
 
 fn block(answer: Result<Value, Fault>) -> Result<Block, Fault> {
@@ -54,44 +56,37 @@ fn both<A: Send, B>(
 }
 
 impl Panel {
-    /// The providers' claims for a tag such as `latest`. While the first answers differ, one of them may be a frozen provider's,
-    /// so it waits for all. Once a quorum has the highest, the rest get `grace`.
-    fn claims(&self, tag: &str, grace: Duration) -> Result<Claims, AuthorityError> {
-        let (mut blocks, mut faults, mut deadline) = (Vec::<Block>::new(), Vec::new(), None::<Instant>);
-        let claims = |blocks: &[Block]| {
-            let reached = blocks.get(blocks.len().checked_sub(self.quorum)?)?.number;
-            Some(Claims { lowest: blocks.first()?.number, reached, top: *blocks.last()? })
-        };
-        let answers = self.ask(("eth_getBlockByNumber", json!([tag, false])), block, false);
-        while let Some(answer) =
-            deadline.map_or_else(|| answers.recv().ok(), |at| answers.recv_timeout(at.saturating_duration_since(Instant::now())).ok())
-        {
+    /// The providers' claims for a tag such as `latest`. Once a quorum has the highest, the rest can only change `lowest`.
+    fn claims(&self, tag: &str, needs_lowest: bool) -> Result<Claims, AuthorityError> {
+        let (mut blocks, mut faults, mut claims) = (Vec::<Block>::new(), Vec::new(), None);
+        for answer in self.ask(("eth_getBlockByNumber", json!([tag, false])), block, false) {
             match answer {
                 Ok(block) => blocks.insert(blocks.partition_point(|other| other.number < block.number), block),
                 Err(fault) => faults.push(fault),
             }
-            if claims(&blocks).is_some_and(|claims| claims.reached == claims.top.number) {
-                deadline.get_or_insert_with(|| Instant::now() + grace);
+            let reached = blocks.len().checked_sub(self.quorum).and_then(|index| blocks.get(index));
+            let (Some(lowest), Some(reached), Some(&top)) = (blocks.first(), reached, blocks.last()) else { continue };
+            let are_complete = blocks.len() + faults.len() == self.providers.len();
+            claims = Some(Claims { lowest: lowest.number, reached: reached.number, top, are_complete });
+            if reached.number == top.number && !needs_lowest {
+                break;
             }
         }
-        claims(&blocks).ok_or_else(|| self.no_quorum(&format!("the {tag} block"), &faults))
+        claims.ok_or_else(|| self.no_quorum(&format!("the {tag} block"), &faults))
     }
 
-    /// The block that `choose` takes among the providers that answer in good time, so that a silent one does not delay each view. All are
-    /// asked if that block is below `floor`, or more than one block and `apart_s` behind what one of them claims.
+    /// The block that `choose` takes with a short wait for slow providers, so that a silent one does not hold up each view. A liar gains
+    /// from a missing claim, so all get their full time if that block is below `floor`, or more than one block and `apart_s` behind a claim.
     fn promptly(
         &self,
         (floor, apart_s): (u64, u64),
         choose: impl Fn(&Self) -> Result<(Block, Claims), AuthorityError>,
     ) -> Result<Block, AuthorityError> {
-        let is_close = |(block, Claims { top, .. }): &(Block, Claims)| {
-            block.number >= floor && (top.number.saturating_sub(block.number) <= 1 || top.time.saturating_sub(block.time) <= apart_s)
+        let is_enough = |(block, Claims { top, are_complete, .. }): &(Block, Claims)| {
+            let is_close = top.number.saturating_sub(block.number) <= 1 || top.time.saturating_sub(block.time) <= apart_s;
+            block.number >= floor && (is_close || *are_complete)
         };
-        self.without_slow()
-            .and_then(|prompt| choose(&prompt).ok())
-            .filter(is_close)
-            .map_or_else(|| choose(self), Ok)
-            .map(|(block, _)| block)
+        self.hurried().and_then(|hurried| choose(&hurried).ok()).filter(is_enough).map_or_else(|| choose(self), Ok).map(|(block, _)| block)
     }
 
     /// The block with this number on which a quorum agrees.
@@ -115,7 +110,7 @@ impl Panel {
     fn head_from(&self, floor: u64) -> Result<Block, AuthorityError> {
         self.promptly((floor, HEADS_APART_S), |panel| {
             // A liar can claim a block that only some honest providers have, and then withhold it.
-            let claims = panel.claims("latest", Duration::ZERO)?;
+            let claims = panel.claims("latest", false)?;
             let earlier = |error| panel.block(claims.reached.saturating_sub(1)).map_err(|_| error);
             Ok((panel.block(claims.reached).or_else(earlier)?, claims))
         })
@@ -134,19 +129,20 @@ impl Panel {
     /// # Errors
     /// [`AuthorityError::Chain`], [`AuthorityError::Rewritten`].
     pub fn observe(&self, grant: Grant, last: Option<&View>) -> Result<View, AuthorityError> {
-        self.newest(grant, last, SETTLED_LAG_S_MAX / 2)
+        self.newest(grant, last, None)
     }
 
-    /// Its settled block is that of the slowest provider, if that is less than `lag_s` behind. Providers settle at different times, and a
-    /// liar could otherwise show the later block to the proposer and the earlier one to the signers.
-    fn newest(&self, grant: Grant, last: Option<&View>, lag_s: u64) -> Result<View, AuthorityError> {
-        let (floor, grace) = (last.map_or(0, |last| last.settled.number), if lag_s > 0 { CATCH_UP } else { Duration::ZERO });
+    /// A proposer takes the settled block of the slowest provider, unless that is far behind. Providers settle at different times, and a liar
+    /// could otherwise show the later block to the proposer and the earlier one to the signers, which check the `proposed` view.
+    fn newest(&self, grant: Grant, last: Option<&View>, proposed: Option<&View>) -> Result<View, AuthorityError> {
+        const LAG_S: u64 = SETTLED_LAG_S_MAX / 2;
+        let ([floor, wanted], proposes) = ([last, proposed].map(|view| view.map_or(0, |view| view.settled.number)), proposed.is_none());
         let settled = || {
-            self.promptly((floor, SETTLED_LAG_S_MAX / 2), |panel| {
-                let claims = panel.claims(settled_tag(grant), grace)?;
+            self.promptly((wanted, LAG_S), |panel| {
+                let claims = panel.claims(settled_tag(grant), proposes)?;
                 let (lowest, reached) = (claims.lowest.max(floor), panel.block(claims.reached.max(floor))?);
-                let slowest = (lag_s > 0 && lowest < reached.number).then(|| panel.block(lowest).ok()).flatten();
-                Ok((slowest.filter(|block| reached.time.saturating_sub(block.time) < lag_s).unwrap_or(reached), claims))
+                let slowest = (proposes && lowest < reached.number).then(|| panel.block(lowest).ok()).flatten();
+                Ok((slowest.filter(|block| reached.time.saturating_sub(block.time) < LAG_S).unwrap_or(reached), claims))
             })
         };
         let head = || self.head_from(last.map_or(0, |last| last.head.number));
@@ -166,7 +162,7 @@ impl Panel {
             false => Err(AuthorityError::Chain(format!("the providers have another block {}", claimed.number))),
         };
         let check = || {
-            let (own, _) = both(|| self.newest(grant, last, 0), || both(|| shows(&view.head), || shows(&view.settled)))?;
+            let (own, _) = both(|| self.newest(grant, last, Some(view)), || both(|| shows(&view.head), || shows(&view.settled)))?;
             if own.settled.number < view.settled.number {
                 return Err(AuthorityError::Chain(format!("the providers have not settled block {}", view.settled.number)));
             }

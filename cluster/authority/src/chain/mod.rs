@@ -15,6 +15,7 @@ mod proofs;
 mod provider;
 mod witnesses;
 
+pub use self::blocks::SETTLED_LAG_S_MAX;
 pub use self::client::Chain;
 pub use self::owners::{History, Member, Owner, WaitingCall};
 pub use self::panel::Panel;

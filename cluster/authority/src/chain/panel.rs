@@ -1,7 +1,9 @@
 //! Requests to several providers at once, and the rule that a quorum must answer alike.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, mpsc};
+use std::time::Instant;
 
 use dstack_onchain::Address;
 use dstack_protocol::chain::Block;
@@ -14,7 +16,9 @@ use crate::error::AuthorityError;
 
 /// Providers of one chain, of which a quorum must agree.
 pub struct Panel {
-    providers: Vec<Arc<Provider>>,
+    pub(super) providers: Vec<Arc<Provider>>,
+    /// Whether it gives up early on providers that were slow lately.
+    is_hurried: bool,
     pub(super) quorum: usize,
     pub(super) chain_id: u64,
     pub(super) store: Arc<Store>,
@@ -40,6 +44,26 @@ impl<T: PartialEq> Drop for Round<T> {
     }
 }
 
+/// The answers to one request, as they come.
+pub(super) struct Answers<T> {
+    answers: mpsc::Receiver<(usize, Result<T, String>)>,
+    /// The providers that have not answered, each with its deadline if that comes before its time limit.
+    awaited: BTreeMap<usize, Option<Instant>>,
+}
+
+impl<T> Iterator for Answers<T> {
+    type Item = Result<T, String>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let (index, answer) = match self.awaited.values().copied().collect::<Option<Vec<_>>>() {
+            Some(deadlines) => self.answers.recv_timeout(deadlines.iter().max()?.saturating_duration_since(Instant::now())).ok()?,
+            None => self.answers.recv().ok()?,
+        };
+        self.awaited.remove(&index);
+        Some(answer)
+    }
+}
+
 impl Panel {
     #[must_use]
     pub fn new(providers: Vec<Arc<Provider>>, quorum: usize, chain_id: u64) -> Self {
@@ -47,14 +71,13 @@ impl Panel {
     }
 
     pub(super) fn sharing(providers: Vec<Arc<Provider>>, quorum: usize, chain_id: u64, store: Arc<Store>) -> Self {
-        Self { providers, quorum, chain_id, store }
+        Self { providers, is_hurried: false, quorum, chain_id, store }
     }
 
-    /// The providers that have not been slow lately, if they are a quorum and not all.
-    pub(super) fn without_slow(&self) -> Option<Self> {
-        let prompt = Vec::from_iter(self.providers.iter().filter(|provider| !provider.was_slow()).cloned());
-        let is_useful = (self.quorum..self.providers.len()).contains(&prompt.len());
-        is_useful.then(|| Self::sharing(prompt, self.quorum, self.chain_id, Arc::clone(&self.store)))
+    /// A panel that still asks all providers, but waits less for the slow ones, if there are any.
+    pub(super) fn hurried(&self) -> Option<Self> {
+        let hurried = || Self { providers: self.providers.clone(), is_hurried: true, store: Arc::clone(&self.store), ..*self };
+        self.providers.iter().any(|provider| provider.shortened_wait().is_some()).then(hurried)
     }
 
     /// Sends a request to every provider, and returns the answers as they come. A failure is a sentence that names the host.
@@ -63,10 +86,12 @@ impl Panel {
         (method, params): (&'static str, Value),
         parse: impl Fn(Result<Value, Fault>) -> Result<T, Fault> + Clone + Send + 'static,
         must_agree: bool,
-    ) -> mpsc::Receiver<Result<T, String>> {
+    ) -> Answers<T> {
         let round = Arc::new(Round { quorum: must_agree.then_some(self.quorum), answers: Mutex::default() });
         let ((sender, answers), chain_id) = (mpsc::sync_channel(self.providers.len()), self.chain_id);
-        for provider in &self.providers {
+        let deadline = |provider: &Arc<Provider>| provider.shortened_wait().filter(|_| self.is_hurried).map(|wait| Instant::now() + wait);
+        let awaited = self.providers.iter().map(deadline).enumerate().collect();
+        for (index, provider) in self.providers.iter().enumerate() {
             let (provider, round, sender, params) = (Arc::clone(provider), Arc::clone(&round), sender.clone(), params.clone());
             let parse = parse.clone();
             // Without a thread, the provider counts as silent.
@@ -80,10 +105,10 @@ impl Panel {
                     Err(fault @ Fault::Disproved(_)) => provider.note("deviates", Some(fault.to_string())),
                     Err(fault) => provider.note("error", Some(fault.to_string())),
                 }
-                let _ = sender.send(answer.map_err(|fault| format!("{} {fault}", provider.host())));
+                let _ = sender.send((index, answer.map_err(|fault| format!("{} {fault}", provider.host()))));
             });
         }
-        answers
+        Answers { answers, awaited }
     }
 
     /// The first value that a quorum gives.

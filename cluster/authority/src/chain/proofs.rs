@@ -3,7 +3,6 @@
 //! Never: keeps bytes that no state root has led to. Source: ADR 0070.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use dstack_onchain::evm::{Call, Execution, GAS_MAX, Outcome};
@@ -16,7 +15,7 @@ use dstack_runtime::guard;
 use serde_json::{Value, json};
 
 use super::blocks::CATCH_UP;
-use super::panel::{Panel, at, prefixed};
+use super::panel::{Answers, Panel, at, prefixed};
 use super::provider::{Fault, bytes, list, lock};
 use crate::error::AuthorityError;
 
@@ -141,7 +140,7 @@ impl Panel {
     }
 
     /// Asks every provider for an account and some of its slots. An answer counts if it proves them all.
-    fn ask_proof(&self, block: Block, address: Address, slots: Vec<U256>) -> Receiver<Result<Preimages, String>> {
+    fn ask_proof(&self, block: Block, address: Address, slots: Vec<U256>) -> Answers<Preimages> {
         let keys = Vec::from_iter(slots.iter().map(|slot| prefixed(B256::from(*slot))));
         let check = move |answer: Result<Value, Fault>| {
             let answer = answer?;
@@ -165,13 +164,13 @@ impl Panel {
             let offered = Preimages::from_iter([bytes::<Vec<u8>>(&answer?)?]);
             offered.get(&hash).map(|_| offered).ok_or_else(|| Fault::Disproved(ProofError::Missing(wanted).to_string()))
         };
-        let answers = match wanted {
+        let mut answers = match wanted {
             Wanted::Account(address) => self.ask_proof(block, address, Vec::new()),
             Wanted::Slot(address, slot) => self.ask_proof(block, address, vec![slot]),
             Wanted::Code(address) => self.ask(("eth_getCode", json!([prefixed(address), at(&block)])), check_code, false),
         };
         let mut faults = Vec::new();
-        let found = answers.into_iter().find_map(|answer| answer.map_err(|fault| faults.push(fault)).ok());
+        let found = answers.find_map(|answer| answer.map_err(|fault| faults.push(fault)).ok());
         found.ok_or_else(|| AuthorityError::Chain(format!("no provider proves block {}: {}", block.number, faults.join("; "))))
     }
 
@@ -190,7 +189,7 @@ impl Panel {
         };
         let Call { from, to, data, block, .. } = call;
         let call = json!({"from": prefixed(from), "to": prefixed(to), "gas": format!("{GAS_MAX:#x}"), "data": prefixed(data)});
-        self.ask(("eth_createAccessList", json!([call, at(block)])), parse, false).into_iter().take(self.quorum).flatten()
+        self.ask(("eth_createAccessList", json!([call, at(block)])), parse, false).take(self.quorum).flatten()
     }
 }
 
@@ -285,7 +284,7 @@ impl Session<'_> {
         let of_provider = |accounts: Vec<_>| accounts.into_iter().take(2 * HINTS_MAX).flat_map(requests_of).take(HINTS_MAX);
         let requests = BTreeSet::from_iter(self.panel.access_lists(call).flat_map(of_provider));
         let pending = Vec::from_iter(requests.into_iter().map(|(address, slots)| self.panel.ask_proof(self.block, address, slots)));
-        for proof in pending.into_iter().filter_map(|answers| answers.into_iter().flatten().next()) {
+        for proof in pending.into_iter().filter_map(|answers| answers.flatten().next()) {
             self.offered.append(&proof);
         }
         Ok(())

@@ -25,8 +25,8 @@ const RUNNING_MAX: usize = 256;
 const FOR_CALLS: [&str; 3] = ["eth_getProof", "eth_getCode", "eth_createAccessList"];
 /// Longest pause that `Retry-After` can ask for, seconds.
 const PAUSE_S_MAX: u64 = 30;
-/// How long a provider counts as slow after it has taken half its time limit for a block.
-const SLOW_FOR: Duration = Duration::from_secs(60);
+/// How long a provider counts as slow after it has taken half its time limit for a block. An idle node asks more often than that.
+const SLOW_FOR: Duration = Duration::from_secs(300);
 const SHOWN_CHARS: usize = 120;
 
 /// The URL of a provider. It is shown and serialized as its host.
@@ -150,8 +150,9 @@ impl Provider {
         quantity(&self.request(method, params)?).map_err(|fault| AuthorityError::Chain(format!("{} {fault}", self.host())))
     }
 
-    pub(super) fn was_slow(&self) -> bool {
-        lock(&self.slow_at).is_some_and(|at| at.elapsed() < SLOW_FOR)
+    /// How long a view waits for it, if it was slow lately.
+    pub(super) fn shortened_wait(&self) -> Option<Duration> {
+        lock(&self.slow_at).filter(|at| at.elapsed() < SLOW_FOR).map(|_| self.timeout / 4)
     }
 
     /// Sends a request once the provider has said that it serves this chain.

@@ -320,29 +320,30 @@ fn a_node_gets_no_signature_for_an_outdated_head_or_settled_block() {
     assert!(w.panel().confirm(Grant::Head, &held_back, None, 0).unwrap_err().to_string().contains("much later blocks"));
 }
 
+/// The provider takes `delay_ms` to name this block for `tag`, and is honest otherwise.
+fn claim(relay: &Relay, tag: &'static str, number: u64, delay_ms: u64) {
+    relay.behave(move |mut request, ask| {
+        if let Some(asked) = request.pointer_mut("/params/0").filter(|asked| **asked == tag) {
+            *asked = json!(format!("{number:#x}"));
+            std::thread::sleep(Duration::from_millis(delay_ms));
+        }
+        (200, ask(&request))
+    });
+}
+
 #[test]
 fn one_provider_gains_nothing_where_the_others_settle_at_different_times() {
     let Some(w) = World::allowing("0.5") else { return };
     let earlier = w.view().unwrap().view.settled;
     w.request("anvil_mine", json!([4]));
-    let lag = |relay: &Relay| {
-        relay.behave(move |mut request, ask| {
-            let tag = request.pointer_mut("/params/0").filter(|tag| **tag == "finalized");
-            tag.into_iter().for_each(|tag| *tag = json!(format!("{:#x}", earlier.number)));
-            (200, ask(&request))
-        });
-    };
     // The liar is with the faster provider for the proposer, and with the slower one for a signer.
-    lag(&w.relays[1]);
-    let view = until("a view that waited for the slower provider", Duration::from_secs(20), || {
-        Some(w.view().unwrap().view)
-            .filter(|view| view.settled == earlier)
-            .ok_or(ClusterError::Unexpected { from: "the panel".into(), got: "a later block".into() })
-    });
-    lag(&w.relays[0]);
-    assert_eq!(w.panel().confirm(Grant::Head, &view.unwrap(), None, 0), Ok(Duration::ZERO));
+    claim(&w.relays[1], "finalized", earlier.number, 600);
+    let view = w.view().unwrap().view;
+    assert_eq!(view.settled, earlier);
+    claim(&w.relays[0], "finalized", earlier.number, 0);
+    assert_eq!(w.panel().confirm(Grant::Head, &view, None, 0), Ok(Duration::ZERO));
 
-    // It is silent. Once that is known, a view does not wait for it.
+    // It is silent. Once that is known, a view does not wait out its time limit.
     let chain = Chain::new(w.relays.iter().map(|relay| (relay.url().parse().unwrap(), None)), Duration::from_secs(4)).unwrap();
     let (panel, (end, ended)) = (chain.panel(&w.settings).unwrap(), std::sync::mpsc::channel::<()>());
     let ended = std::sync::Mutex::new(ended);
@@ -359,13 +360,23 @@ fn one_provider_gains_nothing_where_the_others_settle_at_different_times() {
 #[test]
 fn a_provider_that_claims_old_blocks_is_outvoted_by_a_slow_one() {
     let Some(w) = World::allowing("0.5") else { return };
-    let truth = w.view().unwrap().view;
-    w.relays[1].behave(|request, ask| (std::thread::sleep(Duration::from_millis(500)), (200, ask(&request))).1);
-    for claimed in [truth.head.number - 1, 1] {
-        w.relays[0].freeze(json!(format!("{claimed:#x}")));
-        assert_eq!(w.panel().head(), Ok(truth.head));
-        assert_eq!(w.panel().confirm(Grant::Head, &truth, None, 0), Ok(Duration::ZERO));
+    w.request("evm_increaseTime", json!([100]));
+    w.request("anvil_mine", json!([4]));
+    let (truth, liar, slow) = (w.view().unwrap().view, &w.relays[0], &w.relays[1]);
+    let (head, settled) = (truth.head.number, truth.settled.number);
+    // With this time limit, a provider is slow after 6 s, and then gets 3 s.
+    let chain = Chain::new(w.relays.iter().map(|relay| (relay.url().parse().unwrap(), None)), Duration::from_secs(12)).unwrap();
+    let panel = chain.panel(&w.settings).unwrap();
+    // It becomes slow, answers at once again, and is then waited for because the result is far behind.
+    for (delay_ms, claimed) in [(6100, head - 1), (0, head - 1), (4000, 1)] {
+        claim(slow, "latest", head, delay_ms);
+        claim(liar, "latest", claimed, 0);
+        assert_eq!(panel.head(), Ok(truth.head), "{delay_ms} ms");
     }
+    // A signer waits for it rather than refuse a view.
+    claim(slow, "finalized", settled, 4000);
+    claim(liar, "finalized", settled - 1, 0);
+    assert_eq!(panel.confirm(Grant::Head, &truth, None, 0), Ok(Duration::ZERO));
 }
 
 #[test]

@@ -183,6 +183,7 @@ fn code_gets_what_nodes_agree_on_and_cannot_catch_the_lack_of_the_rest() {
         (precompile("610100"), "calls the precompiled contract 0x100"),
         (each(&precompile("6001")), "recovers more than 16 signatures"),
         (each("6020 5f 20"), "hashes more than 4096 blocks"),
+        ("62010000 5f 20 50 ".repeat(9), "hashes more than 4096 blocks"),
         (each("80 54"), "reads more than 64 accounts, 512 slots"),
         (each("80 31"), "reads more than 64 accounts, 512 slots"),
     ]) {
