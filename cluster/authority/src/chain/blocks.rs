@@ -43,6 +43,11 @@ const fn settled_tag(grant: Grant) -> &'static str {
     }
 }
 
+/// Some chains settle a block at once, so an answer about the settled block can be ahead of one about the head.
+const fn view_of(head: Block, settled: Block) -> View {
+    View { head: if settled.number > head.number { settled } else { head }, settled }
+}
+
 /// Runs two requests at once.
 fn both<A: Send, B>(
     first: impl FnOnce() -> Result<A, AuthorityError> + Send,
@@ -59,7 +64,8 @@ impl Panel {
     /// The providers' claims for a tag such as `latest`. Once a quorum has the highest, the rest can only change `lowest`.
     fn claims(&self, tag: &str, needs_lowest: bool) -> Result<Claims, AuthorityError> {
         let (mut blocks, mut faults, mut claims) = (Vec::<Block>::new(), Vec::new(), None);
-        for answer in self.ask(("eth_getBlockByNumber", json!([tag, false])), block, false) {
+        let mut answers = self.ask(("eth_getBlockByNumber", json!([tag, false])), block, false);
+        while let Some(answer) = answers.next() {
             match answer {
                 Ok(block) => blocks.insert(blocks.partition_point(|other| other.number < block.number), block),
                 Err(fault) => faults.push(fault),
@@ -68,8 +74,10 @@ impl Panel {
             let (Some(lowest), Some(reached), Some(&top)) = (blocks.first(), reached, blocks.last()) else { continue };
             let are_complete = blocks.len() + faults.len() == self.providers.len();
             claims = Some(Claims { lowest: lowest.number, reached: reached.number, top, are_complete });
-            if reached.number == top.number && !needs_lowest {
-                break;
+            match reached.number == top.number {
+                true if needs_lowest => answers.hurry(),
+                true => break,
+                false => {}
             }
         }
         claims.ok_or_else(|| self.no_quorum(&format!("the {tag} block"), &faults))
@@ -124,6 +132,15 @@ impl Panel {
         }
     }
 
+    /// The view for a reader that proposes none. It reads the head last, so that a slow provider cannot make it old.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Chain`].
+    pub fn current(&self, grant: Grant) -> Result<View, AuthorityError> {
+        let settled = self.block(self.claims(settled_tag(grant), false)?.reached)?;
+        Ok(view_of(self.head()?, settled))
+    }
+
     /// The view that may follow `last`.
     ///
     /// # Errors
@@ -147,8 +164,7 @@ impl Panel {
         };
         let head = || self.head_from(last.map_or(0, |last| last.head.number));
         let (((), settled), head) = both(|| both(|| self.require_kept(last), settled), head)?;
-        // Some chains settle a block at once, so the answer that came later can be ahead.
-        Ok(View { head: if settled.number > head.number { settled } else { head }, settled })
+        Ok(view_of(head, settled))
     }
 
     /// Checks that these providers show `view` too. It returns for how long a later block has existed, by the chain's time or by

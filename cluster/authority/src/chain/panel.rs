@@ -47,17 +47,31 @@ impl<T: PartialEq> Drop for Round<T> {
 /// The answers to one request, as they come.
 pub(super) struct Answers<T> {
     answers: mpsc::Receiver<(usize, Result<T, String>)>,
-    /// The providers that have not answered, each with its deadline if that comes before its time limit.
-    awaited: BTreeMap<usize, Option<Instant>>,
+    /// The providers that have not answered.
+    awaited: BTreeMap<usize, Wait>,
+}
+
+struct Wait {
+    /// When an answer is late, which is before the provider's time limit.
+    due: Instant,
+    takes_late_answer: bool,
+}
+
+impl<T> Answers<T> {
+    /// Gives up on each provider once its answer is late.
+    pub(super) fn hurry(&mut self) {
+        self.awaited.values_mut().for_each(|wait| wait.takes_late_answer = false);
+    }
 }
 
 impl<T> Iterator for Answers<T> {
     type Item = Result<T, String>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (index, answer) = match self.awaited.values().copied().collect::<Option<Vec<_>>>() {
-            Some(deadlines) => self.answers.recv_timeout(deadlines.iter().max()?.saturating_duration_since(Instant::now())).ok()?,
-            None => self.answers.recv().ok()?,
+        let last_due = self.awaited.values().map(|wait| wait.due).max()?;
+        let (index, answer) = match self.awaited.values().any(|wait| wait.takes_late_answer) {
+            true => self.answers.recv().ok()?,
+            false => self.answers.recv_timeout(last_due.saturating_duration_since(Instant::now())).ok()?,
         };
         self.awaited.remove(&index);
         Some(answer)
@@ -77,7 +91,7 @@ impl Panel {
     /// A panel that still asks all providers, but waits less for the slow ones, if there are any.
     pub(super) fn hurried(&self) -> Option<Self> {
         let hurried = || Self { providers: self.providers.clone(), is_hurried: true, store: Arc::clone(&self.store), ..*self };
-        self.providers.iter().any(|provider| provider.shortened_wait().is_some()).then(hurried)
+        self.providers.iter().any(|provider| provider.was_slow()).then(hurried)
     }
 
     /// Sends a request to every provider, and returns the answers as they come. A failure is a sentence that names the host.
@@ -89,8 +103,11 @@ impl Panel {
     ) -> Answers<T> {
         let round = Arc::new(Round { quorum: must_agree.then_some(self.quorum), answers: Mutex::default() });
         let ((sender, answers), chain_id) = (mpsc::sync_channel(self.providers.len()), self.chain_id);
-        let deadline = |provider: &Arc<Provider>| provider.shortened_wait().filter(|_| self.is_hurried).map(|wait| Instant::now() + wait);
-        let awaited = self.providers.iter().map(deadline).enumerate().collect();
+        let wait = |provider: &Arc<Provider>| Wait {
+            due: Instant::now() + provider.due_after(),
+            takes_late_answer: !(self.is_hurried && provider.was_slow()),
+        };
+        let awaited = self.providers.iter().map(wait).enumerate().collect();
         for (index, provider) in self.providers.iter().enumerate() {
             let (provider, round, sender, params) = (Arc::clone(provider), Arc::clone(&round), sender.clone(), params.clone());
             let parse = parse.clone();

@@ -150,9 +150,13 @@ impl Provider {
         quantity(&self.request(method, params)?).map_err(|fault| AuthorityError::Chain(format!("{} {fault}", self.host())))
     }
 
-    /// How long a view waits for it, if it was slow lately.
-    pub(super) fn shortened_wait(&self) -> Option<Duration> {
-        lock(&self.slow_at).filter(|at| at.elapsed() < SLOW_FOR).map(|_| self.timeout / 4)
+    pub(super) fn was_slow(&self) -> bool {
+        lock(&self.slow_at).is_some_and(|at| at.elapsed() < SLOW_FOR)
+    }
+
+    /// How long a view waits for an answer that it can do without.
+    pub(super) fn due_after(&self) -> Duration {
+        self.timeout / if self.was_slow() { 4 } else { 2 }
     }
 
     /// Sends a request once the provider has said that it serves this chain.

@@ -344,17 +344,47 @@ fn one_provider_gains_nothing_where_the_others_settle_at_different_times() {
     assert_eq!(w.panel().confirm(Grant::Head, &view, None, 0), Ok(Duration::ZERO));
 
     // It is silent. Once that is known, a view does not wait out its time limit.
-    let chain = Chain::new(w.relays.iter().map(|relay| (relay.url().parse().unwrap(), None)), Duration::from_secs(4)).unwrap();
-    let (panel, (end, ended)) = (chain.panel(&w.settings).unwrap(), std::sync::mpsc::channel::<()>());
-    let ended = std::sync::Mutex::new(ended);
-    w.relays[0].behave(move |_, _| (503, json!(ended.lock().unwrap().recv_timeout(Duration::from_secs(120)).is_ok())));
+    let limit = Duration::from_secs(4);
+    let (panel, _silence) = with_silent_provider(&w, limit);
     until("a view in less than the time limit", Duration::from_secs(100), || {
         let (begun, view) = (std::time::Instant::now(), panel.observe(Grant::Head, None));
-        let is_fast = begun.elapsed() < Duration::from_secs(4) && view.as_ref().is_ok_and(|view| view.settled == earlier);
+        let is_fast = begun.elapsed() < limit && view.as_ref().is_ok_and(|view| view.settled == earlier);
         is_fast.then_some(()).ok_or(ClusterError::Unexpected { from: "the panel".into(), got: format!("{view:?}") })
     })
     .unwrap();
-    drop(end);
+}
+
+/// A panel with this time limit, whose first provider is silent until the sender is dropped.
+fn with_silent_provider(w: &World, limit: Duration) -> (Panel, std::sync::mpsc::Sender<()>) {
+    let chain = Chain::new(w.relays.iter().map(|relay| (relay.url().parse().unwrap(), None)), limit).unwrap();
+    let (end, ended) = std::sync::mpsc::channel();
+    let ended = std::sync::Mutex::new(ended);
+    w.relays[0].behave(move |_, _| (503, json!(ended.lock().unwrap().recv_timeout(Duration::from_secs(120)).is_ok())));
+    (chain.panel(&w.settings).unwrap(), end)
+}
+
+#[test]
+fn the_first_view_does_not_wait_out_a_silent_provider_where_the_others_agree() {
+    let Some(w) = World::allowing("0.5") else { return };
+    let (settled, limit) = (w.view().unwrap().view.settled, Duration::from_secs(12));
+    let ((panel, _silence), begun) = (with_silent_provider(&w, limit), std::time::Instant::now());
+    assert_eq!(panel.observe(Grant::Head, None).unwrap().settled, settled);
+    assert!(begun.elapsed() < limit);
+}
+
+#[test]
+fn a_provider_cannot_age_the_head_that_a_command_reads() {
+    let Some(w) = World::allowing("0.5") else { return };
+    // The other two differ on the settled block, so the liar is waited for. Meanwhile the chain goes on.
+    claim(&w.relays[1], "finalized", w.view().unwrap().view.settled.number - 1, 0);
+    w.relays[0].behave(|request, ask| {
+        if request["params"][0] == "finalized" {
+            std::thread::sleep(Duration::from_millis(500));
+            ask(&json!({"jsonrpc": "2.0", "id": 1, "method": "anvil_mine", "params": [10]}));
+        }
+        (200, ask(&request))
+    });
+    assert_eq!(w.panel().current(Grant::Head).unwrap().head, w.panel().head().unwrap());
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The chain as the user's own providers show it, and the cluster's settings for it.
 
-use std::collections::BTreeMap;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use clap::Args;
@@ -60,22 +60,33 @@ pub(super) fn chain_of(urls: &[String]) -> Result<Chain, Failure> {
     Ok(Chain::new(urls.collect::<Result<Vec<_>, Failure>>()?, TIMEOUT)?)
 }
 
+/// The first chain that a quorum says it serves. A silent provider does not hold up an urgent command.
+fn chain_id_of(chain: &Chain, quorum: usize) -> Result<u64, AuthorityError> {
+    let (sender, answers) = mpsc::sync_channel(chain.providers().len());
+    for (provider, sender) in chain.providers().iter().cloned().zip(std::iter::repeat(sender)) {
+        // Without a thread, the provider counts as silent.
+        let _ = std::thread::Builder::new().spawn(move || sender.send(provider.request_number("eth_chainId", &json!([]))));
+    }
+    let (mut ids, mut faults) = (Vec::new(), Vec::new());
+    for answer in answers {
+        match answer {
+            Ok(id) if ids.iter().filter(|other| **other == id).count() + 1 >= quorum => return Ok(id),
+            Ok(id) => ids.push(id),
+            Err(error) => faults.push(error.to_string()),
+        }
+    }
+    Err(AuthorityError::Chain(format!("no {quorum} providers serve one chain: {ids:?} {}", faults.join("; "))))
+}
+
 impl Reading {
     /// Reads the chain with this id, or the one that a majority serves.
     pub(super) fn new(chain: Chain, chain_id: Option<u64>, grant: Grant) -> Result<Self, Failure> {
         let mut waiting = Waiting::new();
         waiting.on("the providers");
-        let (quorum, mut votes, mut faults) = (usize::from(majority(chain.providers().len())), BTreeMap::<_, usize>::new(), Vec::new());
-        for provider in chain.providers().iter().filter(|_| chain_id.is_none()) {
-            match provider.request_number("eth_chainId", &json!([])) {
-                Ok(id) => *votes.entry(id).or_default() += 1,
-                Err(error) => faults.push(error.to_string()),
-            }
-        }
-        let no_majority = || AuthorityError::Chain(format!("no {quorum} providers serve one chain: {votes:?} {}", faults.join("; ")));
-        let chain_id = chain_id.or_else(|| votes.iter().find(|(_, count)| **count >= quorum).map(|(id, _)| *id)).ok_or_else(no_majority)?;
+        let quorum = usize::from(majority(chain.providers().len()));
+        let chain_id = chain_id.map_or_else(|| chain_id_of(&chain, quorum), Ok)?;
         let panel = Panel::new(chain.providers().to_vec(), quorum, chain_id);
-        Ok(Self { view: panel.observe(grant, None)?, chain, chain_id, panel })
+        Ok(Self { view: panel.current(grant)?, chain, chain_id, panel })
     }
 
     pub(super) fn of(providers: &Providers) -> Result<Self, Failure> {
