@@ -243,10 +243,10 @@ impl Combine {
     }
 
     fn root(&self, generation: Generation) -> Result<Root, Refusal> {
-        let seat = self.coordinator.seat;
+        let own = read(&*self.coordinator.log, |state| state.seats.get(&self.coordinator.seat).map(|row| row.index))?;
+        let own = own.ok_or_else(|| Refusal::new(RefusalCode::NotReady, "a node that was admitted", "one that is not").retry_after(500))?;
         let found = read(&*self.coordinator.log, |state| {
             let row = state.roots.get(&(generation, RootTag::Prf))?;
-            let own = state.seats.get(&seat)?.index;
             let certified = row.vks.iter().filter_map(|(index, vk)| Some((*index, vk.0.as_slice().try_into().ok()?)));
             Some(Root {
                 own,
@@ -256,9 +256,7 @@ impl Combine {
                 certified: certified.collect(),
             })
         })?;
-        found.ok_or_else(|| {
-            Refusal::new(RefusalCode::UnknownGeneration, "a generation with a root, and a seat of this node", generation.to_string())
-        })
+        found.ok_or_else(|| Refusal::new(RefusalCode::UnknownGeneration, "a generation with a root", generation.to_string()))
     }
 }
 

@@ -41,4 +41,5 @@ pub mod rogue;
 pub mod share_holder;
 pub mod signing;
 pub mod tcb_warnings;
+mod unadmitted;
 pub mod verifier;

@@ -38,6 +38,7 @@ use crate::metrics;
 use crate::ports::{Log, Now, Peers, read};
 use crate::recorder::Recorder;
 use crate::share_holder::KeptPartial;
+use crate::unadmitted::as_not_ready;
 
 /// Name in refusals and metrics.
 pub const NAME: &str = "release";
@@ -179,7 +180,7 @@ impl Coordinator {
         // An unregistered app passes the precheck only with a permit of this node's authority, so it can be adopted now.
         let request = &authenticated.ask().request;
         if request.mode != Mode::Env {
-            self.adoption.of(request.app_id, AdoptBasis::Booted).await?;
+            self.adoption.of(request.app_id, AdoptBasis::Booted).await.map_err(as_not_ready)?;
         }
         let (plan, seats) = self.plan(authenticated.ask(), exclude)?;
         let intent = authenticated.intent();
@@ -210,7 +211,8 @@ impl Coordinator {
             wake_at: BTreeSet::new(),
         };
         // A separate task finishes the request even if the client disconnects, because the log may have recorded it.
-        tokio::spawn(release.run(plan).instrument(trace_span!("coordinator.gather"))).await.unwrap_or_else(|_| Err(gone(NAME)))
+        let gathered = tokio::spawn(release.run(plan).instrument(trace_span!("coordinator.gather"))).await;
+        gathered.map_err(|_| gone(NAME))?.map_err(as_not_ready)
     }
 
     /// Holders of the generation's root, nearest first: this node if it has a share, then by measured latency, then by index.

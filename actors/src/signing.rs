@@ -51,6 +51,7 @@ use crate::combine::OwnRequest;
 use crate::metrics;
 use crate::ports::read;
 use crate::share_holder::ShareHolderPool;
+use crate::unadmitted::as_not_ready;
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// Interval between checks for the root certificate.
@@ -96,7 +97,7 @@ impl Signing {
         let root = object.root();
         let one = self.one_at_a_time(object.key());
         let _turn = one.lock().await;
-        let outcome = self.signed(&object, basis, claim).await;
+        let outcome = self.signed(&object, basis, claim).await.map_err(as_not_ready);
         if let Err(refusal) = &outcome {
             warn!(root = root.name(), code = %refusal.code, expected = refusal.expected, got = refusal.got, "no signature");
         }
@@ -111,7 +112,8 @@ impl Signing {
     pub async fn sign_released(&self, object: SignObject, request: &OwnRequest) -> Result<SignedRow, Refusal> {
         let parts = self.signer.parts();
         let known = || read(&*parts.log, |state| (state.signed(&object).cloned(), state.needs_confirmation(&object.key(), parts.seat)));
-        let basis = || Ok::<_, Refusal>(Basis::Release { intent_id: request.ask.request.intent(self.signer.index()?).id() });
+        let index = || self.signer.index().map_err(as_not_ready);
+        let basis = || Ok::<_, Refusal>(Basis::Release { intent_id: request.ask.request.intent(index()?).id() });
         match known()? {
             (Some(row), false) => Ok(row),
             (Some(row), true) => {
@@ -125,7 +127,7 @@ impl Signing {
                 }
                 Ok(row)
             }
-            (None, _) => self.sign_on(object, basis()?, &request.shown(self.signer.index()?)?.encode()).await,
+            (None, _) => self.sign_on(object, basis()?, &request.shown(index()?)?.encode()).await,
         }
     }
 

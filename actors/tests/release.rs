@@ -272,7 +272,17 @@ fn fewer_than_t_holders_explain_why() {
         let w = World::new(3);
         let manners = [(2, PeerBehaviour::Refuses(RefusalCode::NotReady)), (3, PeerBehaviour::Refuses(RefusalCode::MeasurementRevoked))];
         let refusal = w.release(InProcess::new(w.peers(&manners)), &[]).await.unwrap_err();
-        assert_eq!(refusal.code, RefusalCode::MeasurementRevoked, "the final reason before the passing one");
+        assert_eq!(refusal.code, RefusalCode::NotEnoughPartials, "one holder alone cannot make the client give up");
+        assert!(refusal.got.contains("MEASUREMENT_REVOKED"), "{refusal}");
+    });
+}
+
+#[test]
+fn a_coordinator_that_the_holders_do_not_know_yet_asks_for_a_retry() {
+    run(async {
+        let w = World::new(3);
+        let lagging = [2, 3].map(|seat| (seat, PeerBehaviour::Refuses(RefusalCode::NotAdmitted)));
+        assert_eq!(w.release(InProcess::new(w.peers(&lagging)), &[]).await.unwrap_err().code, RefusalCode::NotReady);
     });
 }
 

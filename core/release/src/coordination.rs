@@ -314,10 +314,17 @@ impl Coordination {
         }
     }
 
-    /// The most informative refusal, with its author, who may lie. A final one takes precedence over a retryable one.
+    /// The most informative refusal, with its author, who may lie. A final code is passed on only if two holders gave it, because the
+    /// client takes it for this node's confirmation.
     fn worst(&self) -> Option<Refusal> {
-        let (index, refusal) = self.failed.iter().min_by_key(|(_, refusal)| refusal.code.retryable())?;
+        let is_alone = |refusal: &Refusal| self.failed.values().filter(|other| other.code == refusal.code).count() < 2;
+        let (index, refusal) = self.failed.iter().min_by_key(|(_, refusal)| (refusal.code.retryable(), is_alone(refusal)))?;
         let expected = format!("{RELAYED}{index}: {}", refusal.expected);
+        if !refusal.code.retryable() && is_alone(refusal) {
+            return Some(
+                Refusal::new(RefusalCode::NotEnoughPartials, expected, format!("{}: {}", refusal.code, refusal.got)).retry_after(500),
+            );
+        }
         Some(Refusal::new(refusal.code, expected, refusal.got.clone()).retry_after(refusal.retry_after_ms))
     }
 

@@ -33,6 +33,24 @@ fn is_stalled(status: &Value) -> bool {
     status["alarms"].as_array().unwrap().iter().any(|alarm| alarm["name"] == "JOIN_STALLED")
 }
 
+/// A spare stays in the stage that a joining node passes through: it has the log, and is not admitted.
+#[test]
+fn a_node_that_is_not_admitted_sends_guests_to_other_nodes() {
+    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let guest = Workload::boot(&cluster, "signer", &registered(&cluster, "signer", MachineKind::Nitro));
+    let spare = cluster.add_node(true).unwrap();
+    cluster.node(spare).start().unwrap();
+    cluster.apply(cluster.roster_command("join").unwrap().arg("--spare").args(cluster.machine_options(spare).unwrap())).unwrap();
+    let settings = Settings { discover_every: None, patience: Duration::ZERO, ..Settings::default() };
+    let (runtime, client) = (runtime(), guest.client_with(&cluster.node(spare).url(), settings));
+    let ask = || match runtime.block_on(client.release(&guest.app_id, &key_requests())).unwrap_err() {
+        error if error.to_string().contains("admitted") => Ok(error),
+        error => Err(ClusterError::Unexpected { from: "the spare".to_owned(), got: error.to_string() }),
+    };
+    let error = until("the spare to catch up", SETTLING, ask).unwrap();
+    assert_eq!(error.code(), "NOT_READY", "{error}");
+}
+
 #[test]
 fn absent_unlisted_dead_and_retired_nodes_cost_no_release_and_get_nothing() {
     // The log is short, so that new nodes begin with a snapshot.

@@ -174,12 +174,18 @@ fn a_holder_that_forgot_the_ask_is_asked_again() {
 
 #[test]
 fn a_lost_holder_is_replaced_and_too_many_lost_explain_why() {
-    let gone = |i| Input::PartialRefused(NodeIndex(i), refusal(RefusalCode::NotReady));
-    let (_, out) =
-        run(plan(3, 2), vec![Input::Recorded(receipt()), gone(1), Input::PartialRefused(NodeIndex(2), refusal(RefusalCode::AppRevoked))]);
-    let Some(Effect::Refuse(reason)) = out.last() else { panic!("{out:?}") };
-    assert_eq!(reason.code, RefusalCode::AppRevoked, "the final reason before the passing one");
-    assert!(reason.expected.starts_with(RELAYED), "{reason}");
+    let reason = |codes: [RefusalCode; 3]| {
+        let refusals = (1..).zip(codes).map(|(index, code)| Input::PartialRefused(NodeIndex(index), refusal(code)));
+        let (_, mut out) = run(plan(5, 3), [Input::Recorded(receipt())].into_iter().chain(refusals).collect());
+        let Some(Effect::Refuse(reason)) = out.pop() else { panic!("{out:?}") };
+        assert!(reason.expected.starts_with(RELAYED), "{reason}");
+        reason
+    };
+    let (gone, revoked) = (RefusalCode::NotReady, RefusalCode::AppRevoked);
+    assert_eq!(reason([gone, revoked, revoked]).code, revoked);
+    assert_eq!(reason([RefusalCode::AppUnknown, revoked, revoked]).code, revoked);
+    let doubted = reason([gone, revoked, gone]);
+    assert!(doubted.code == RefusalCode::NotEnoughPartials && doubted.got.contains(revoked.text()), "{doubted}");
 }
 
 #[test]
