@@ -1,32 +1,33 @@
 //! [`KmsClient`], the client of one KMS cluster.
 //!
-//! Owns: sessions, release requests, further rounds after bad partials, retries with backoff.
+//! Owns: sessions, release requests, retries with backoff.
 //! Never: sends a release request without a session whose evidence names this cluster; sends anything to a node whose evidence was not
 //! verified; uses a key without a verified receipt.
 //! Source: threshold.md §2.2. A retry repeats the same bytes, possibly through another node, and is recorded once.
+
+mod rounds;
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dstack_audit::{CommittedIntent, verify_receipt};
 use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::binding::evidence_hash;
-use dstack_protocol::release::{Intent, KeyRequest, Mode, ReleaseRequest, WANTS_CURRENT};
-use dstack_protocol::rpc::{BeaconAnswer, PATH_BEACON, PATH_RELEASE, ReleaseAnswer, ReleaseAsk};
+use dstack_protocol::release::{KeyRequest, Mode, ReleaseRequest, WANTS_CURRENT};
+use dstack_protocol::rpc::{BeaconAnswer, PATH_BEACON};
 use dstack_protocol::{AppId, NodeIndex, RefusalCode, Wire as _};
 use dstack_ratls::certificate::SessionBinding;
 use dstack_ratls::client::ClientDialer;
 use dstack_ratls::{AttestVerifier, CertificateSource, CertifiedIdentity, Now, RatlsError};
 use dstack_secret::Secret;
 use dstack_threshold::answer::RecipientKey;
-use dstack_threshold::combine::CombineError;
 use hyper::Method;
 use tokio::sync::Mutex;
 use tracing::Instrument as _;
 use tracing::field::Empty;
 
+use self::rounds::PendingRelease;
 use crate::backoff::Backoff;
 use crate::channel::{Channel, NodeRequest};
 use crate::discovery::{Discovery, Round};
@@ -35,11 +36,10 @@ use crate::failover::first_answer;
 use crate::kcv::KcvStore;
 use crate::metrics;
 use crate::nodes::Nodes;
-use crate::partials::{Collected, Collector};
 use crate::pin::Pin;
 use crate::records::Records;
 use crate::release::ReleasedKeys;
-use crate::renewal::{Renewal, refusal_to_report};
+use crate::renewal::{Renewal, error_to_report, may_await_beacon};
 use crate::route::Route;
 use crate::session::{CachedBeacon, SESSION_LIFETIME, Session};
 use crate::settings::Settings;
@@ -51,12 +51,12 @@ pub type EvidenceOf = Arc<dyn Fn([u8; 64]) -> Result<Vec<u8>, String> + Send + S
 
 /// A release that takes longer than this says what it waits for.
 const SLOW: Duration = Duration::from_secs(1);
-/// Most answers evaluated for one release request: the first, and those after bad partials.
-const ROUNDS_MAX: usize = 8;
 /// Most new sessions or beacons within one release.
 const RENEWALS_MAX: usize = 2;
 /// How long one request is repeated. Its beacon is at most 75 s old at the start, and nodes accept 120 s.
 const SAME_REQUEST_USE: Duration = Duration::from_secs(40);
+/// The same while the nodes wait for a log position, which may be that of an invented beacon.
+const AWAITED_BEACON_USE: Duration = Duration::from_secs(5);
 
 /// Client of one cluster. Concurrent requests share one session.
 pub struct KmsClient {
@@ -268,6 +268,7 @@ impl KmsClient {
             };
             match attempt.await {
                 Ok(released) => {
+                    self.nodes.forget_rejected_beacons();
                     if earlier.is_none() {
                         self.following.settle();
                     }
@@ -307,19 +308,20 @@ impl KmsClient {
                 Ok(released) => return Ok(released),
                 Err(error) => error,
             };
-            match Renewal::after(&error) {
-                Some(renewal) if renewals < RENEWALS_MAX => {
-                    renewals += 1;
-                    tracing::info!(code = error.code(), ?renewal, "nodes ask for something newer");
-                    // The node that gave the beacon may lag or lie, so the next beacon is requested from another node first.
-                    if let Some(index) = session.forget_beacon() {
-                        self.nodes.failed(index);
-                    }
-                    if renewal == Renewal::Session {
-                        self.forget(&session).await;
-                    }
-                }
-                _ => return Err(error),
+            let renewal = Renewal::after(&error);
+            // The node that gave the beacon may lag or lie, so the next beacon is requested from another node first.
+            if (renewal.is_some() || error.refusal().is_some_and(|refusal| may_await_beacon(refusal.code)))
+                && let Some(index) = session.forget_beacon()
+            {
+                self.nodes.beacon_rejected(index);
+            }
+            // An overloaded node aborts handshakes too, so the caller pauses before a retryable error causes a second renewal.
+            let renewals_max = if error.retryable() { 1 } else { RENEWALS_MAX };
+            let Some(renewal) = renewal.filter(|_| renewals < renewals_max) else { return Err(error) };
+            renewals += 1;
+            tracing::info!(code = error.code(), ?renewal, "nodes ask for something newer");
+            if renewal == Renewal::Session {
+                self.forget(&session).await;
             }
         }
     }
@@ -369,7 +371,7 @@ impl KmsClient {
             timeout: self.settings.request_timeout,
         };
         let node_request = &node_request;
-        let order = self.nodes.order();
+        let order = self.nodes.order_for_beacon();
         let outcome = first_answer(&order, self.settings.hedge_after, |index| async move {
             let beacon: BeaconAnswer = channel.ask(&self.nodes, index, node_request).await?;
             let (pinned, got) = (self.pin.cluster_id, beacon.cluster_id);
@@ -417,140 +419,28 @@ impl KmsClient {
         ReleaseRequest::decode(&request.encode()).map_err(ClientError::KeyRequests)?;
         let sig = session.identity.key().sign_fixed(&request.encode()).map_err(ClientError::Session)?;
         let pending = PendingRelease { client: self, session, request: &request, sig, own: request.intent(NodeIndex(0)), request_id };
-        let mut collector = Collector::new(&request, recipient, pin)?;
         let began = Instant::now();
         loop {
             // Retryable failures are retried with the same bytes while the beacon is fresh, so the log holds one record.
-            match pending.run(&mut collector).await {
-                Err(error) if error.refusal().is_some_and(|refusal| refusal.code == RefusalCode::GenerationBehind) => return Err(error),
-                Err(error)
-                    if Renewal::after(&error).is_none() && began.elapsed() < SAME_REQUEST_USE && patience.wait_for_retry(&error).await => {}
-                outcome => return outcome,
-            }
-        }
-    }
-
-    /// The error to report: a final refusal, else a retryable one, else all faults.
-    pub(crate) fn failed(&self, faults: Vec<(usize, NodeFault)>) -> ClientError {
-        match refusal_to_report(&faults) {
-            Some((index, refusal)) => ClientError::Refused { node: self.nodes.name(index), refusal: Box::new(refusal.clone()) },
-            None => ClientError::NoNode { faults: faults.into_iter().map(|(index, fault)| (self.nodes.name(index), fault)).collect() },
-        }
-    }
-}
-
-/// One signed release request, sent in several rounds with the same bytes.
-struct PendingRelease<'a> {
-    client: &'a KmsClient,
-    session: &'a Session,
-    request: &'a ReleaseRequest,
-    sig: [u8; 64],
-    own: Intent,
-    request_id: &'a str,
-}
-
-impl PendingRelease<'_> {
-    async fn run(&self, collector: &mut Collector<'_>) -> Result<ReleasedKeys, ClientError> {
-        let client = self.client;
-        let mut exclude: Vec<NodeIndex> = Vec::new();
-        // Nodes whose answers led to no key: later rounds ask the others first.
-        let mut unlucky: Vec<usize> = Vec::new();
-        let mut faults: Vec<(usize, NodeFault)> = Vec::new();
-        let mut suspects = 0_usize;
-        let mut last = None;
-        for _round in 0..ROUNDS_MAX {
-            let mut order = client.nodes.order();
-            order.sort_by_key(|index| unlucky.iter().filter(|one| *one == index).count());
-            let (index, (answer, committed)) = match self.ask(&order, &exclude).await {
-                Ok(answered) => answered,
-                // Too many holders were excluded, perhaps because a relay corrupted their answers: include all again, through another node.
-                Err(refused) if !exclude.is_empty() && is_too_few(&refused) => {
-                    exclude.clear();
-                    continue;
-                }
-                Err(mut refused) => {
-                    faults.append(&mut refused);
-                    return Err(client.failed(faults));
-                }
+            let error = match pending.run(&recipient, pin).await {
+                Ok(released) => return Ok(released),
+                Err(error) => error,
             };
-            let bad_before = collector.bad().len();
-            match collector.take(&answer.outs, &committed)? {
-                Collected::Keys(keys, holders) => return self.finish(keys, holders, answer, committed, collector),
-                Collected::ReceiptContradicted(error) => {
-                    tracing::warn!(node = client.nodes.name(index), reason = %error, "receipt contradicted by the holders");
-                    faults.push((index, client.reject_answer(index, NodeFault::Receipt(error))));
-                    if unlucky.iter().filter(|one| **one == index).count() >= 1 {
-                        return Err(client.failed(faults));
-                    }
-                }
-                Collected::Short { pool, source } => {
-                    let bad: Vec<NodeIndex> = collector.bad().iter().map(|one| one.index).collect();
-                    // No further partial is invalid by itself, yet they do not combine: exclude one more holder each time.
-                    suspects = suspects.saturating_add(usize::from(bad.len() == bad_before));
-                    tracing::warn!(node = client.nodes.name(index), ?bad, ?pool, reason = %source, "partials do not combine, asking others");
-                    exclude = bad.iter().chain(pool.iter().take(suspects)).copied().collect();
-                    last = Some(source);
-                }
-            }
-            unlucky.push(index);
-        }
-        let source = last.unwrap_or(CombineError::TooFew { have: 0, need: 2, culprits: Vec::new() });
-        Err(ClientError::Partials { bad: collector.bad(), source })
-    }
-
-    /// The first answer whose receipt verifies.
-    async fn ask(
-        &self,
-        order: &[usize],
-        exclude: &[NodeIndex],
-    ) -> Result<(usize, (ReleaseAnswer, CommittedIntent)), Vec<(usize, NodeFault)>> {
-        let client = self.client;
-        let ask = ReleaseAsk { request: self.request.clone(), sig: self.sig, exclude: exclude.to_vec(), ticket: client.ticket.clone() };
-        let node_request = NodeRequest {
-            method: Method::POST,
-            path: PATH_RELEASE,
-            body: ask.encode().into(),
-            request_id: self.request_id,
-            timeout: client.settings.request_timeout,
-        };
-        let node_request = &node_request;
-        first_answer(order, client.settings.hedge_after, |index| async move {
-            let answer: ReleaseAnswer = self.session.channel.ask(&client.nodes, index, node_request).await?;
-            match verify_receipt(&answer.receipt, &self.own) {
-                Ok(committed) => Ok((answer, committed)),
-                Err(error) => Err(client.reject_answer(index, NodeFault::Receipt(error))),
-            }
-        })
-        .await
-    }
-
-    fn finish(
-        &self,
-        keys: Vec<dstack_threshold::keys::TypedKey>,
-        holders: Vec<NodeIndex>,
-        answer: ReleaseAnswer,
-        committed: CommittedIntent,
-        collector: &Collector<'_>,
-    ) -> Result<ReleasedKeys, ClientError> {
-        let generation = self.request.generation;
-        let bad = collector.bad();
-        if !bad.is_empty() {
-            metrics::bad_partials(bad.len());
-            for one in &bad {
-                tracing::error!(holder = %one.index, reason = %one.fault, "bad partial dropped: a holder or a relay lies");
+            let repeat_for = match error.refusal().map(|refusal| refusal.code) {
+                // The caller may choose another generation.
+                Some(RefusalCode::GenerationBehind | RefusalCode::GenerationAhead | RefusalCode::AuthorityEpoch) => Duration::ZERO,
+                Some(code) if may_await_beacon(code) => AWAITED_BEACON_USE,
+                _ => SAME_REQUEST_USE,
+            };
+            if Renewal::after(&error).is_some() || began.elapsed() >= repeat_for || !patience.wait_for_retry(&error).await {
+                return Err(error);
             }
         }
-        // threshold.md §1.4: a consumer that holds a KCV refuses a key whose KCV differs.
-        if let Some(store) = self.client.kcvs.as_ref().filter(|_| generation == self.client.pin().generation) {
-            store.admit(generation, &self.request.key_requests, &keys)?;
-        }
-        let (key_requests, request_id) = (self.request.key_requests.clone(), self.request_id.to_owned());
-        Ok(ReleasedKeys { keys, key_requests, generation, receipt: answer.receipt, committed, holders, bad, request_id })
     }
-}
 
-fn is_too_few(faults: &[(usize, NodeFault)]) -> bool {
-    faults.iter().any(|(_, fault)| fault.refusal().is_some_and(|refusal| refusal.code == RefusalCode::NotEnoughPartials))
+    pub(crate) fn failed(&self, faults: Vec<(usize, NodeFault)>) -> ClientError {
+        error_to_report(&faults, |index| self.nodes.name(index))
+    }
 }
 
 fn random<const N: usize>() -> Result<[u8; N], ClientError> {
@@ -566,31 +456,5 @@ fn fill(bytes: &mut [u8]) -> Result<(), ClientError> {
 impl fmt::Debug for KmsClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KmsClient").field("pin", &self.pin).field("nodes", &self.nodes).finish_non_exhaustive()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use dstack_protocol::Refusal;
-    use dstack_ratls::PeerError;
-
-    use super::*;
-
-    #[test]
-    fn a_single_final_refusal_does_not_count_while_others_reject_the_beacon() {
-        let refused = |code| NodeFault::Refused(Box::new(Refusal::new(code, "something", "else")));
-        let unknown = || {
-            NodeFault::Connection(PeerError::RefusedByPeer { address: ([127, 0, 0, 1], 1).into(), reason: "bad certificate".to_owned() })
-        };
-        let code = |faults: Vec<NodeFault>| {
-            let faults: Vec<_> = faults.into_iter().enumerate().collect();
-            refusal_to_report(&faults).map(|(_, refusal)| refusal.code)
-        };
-        let (unknown_app, busy) = (RefusalCode::AppUnknown, RefusalCode::Overloaded);
-        assert_eq!(code(vec![refused(unknown_app), unknown()]), None, "a new session tells");
-        assert_eq!(code(vec![refused(unknown_app), unknown(), refused(unknown_app)]), Some(unknown_app));
-        assert_eq!(code(vec![refused(busy), refused(unknown_app)]), Some(unknown_app));
-        assert_eq!(code(vec![refused(unknown_app), unknown(), refused(busy)]), Some(busy));
-        assert_eq!(code(vec![unknown()]), None);
     }
 }

@@ -21,12 +21,14 @@ use crate::kcv::KcvError;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
     /// The cluster refuses. The refusal names the rule, the expected and the actual value, and the remedy.
-    #[error("{node} refused: {}: expected {}; got {}; to do: {}", .refusal.code.text(), line(&.refusal.expected), line(&.refusal.got), .refusal.code.fix())]
+    #[error("{node} refused: {}: expected {}; got {}; to do: {}{}", .refusal.code.text(), line(&.refusal.expected), line(&.refusal.got), .refusal.code.fix(), list_dissent(.dissent))]
     Refused {
         /// Address of the node whose refusal is reported.
         node: String,
         /// The refusal as that node sent it.
         refusal: Box<Refusal>,
+        /// The faults of the other nodes, if the refusal is final and none of them confirms it. A retry may then succeed.
+        dissent: Vec<(String, NodeFault)>,
     },
     /// No node served the request. See the individual faults; retry later.
     #[error("no node served the request: {}", list_faults(.faults))]
@@ -113,7 +115,7 @@ impl ClientError {
     #[must_use]
     pub fn retryable(&self) -> bool {
         match self {
-            Self::Refused { refusal, .. } => refusal.code.retryable(),
+            Self::Refused { refusal, dissent, .. } => refusal.code.retryable() || !dissent.is_empty(),
             // Collateral is read once, at start, so a retry cannot supply it. A single node, however, may have lied about its platform.
             Self::NoNode { faults } => faults.is_empty() || !faults.iter().all(|(_, fault)| fault.lacks_collateral()),
             Self::NoNodes
@@ -183,6 +185,9 @@ pub enum NodeFault {
     /// The receipt does not verify, or the holders contradict it.
     #[error("receipt refused: {0}")]
     Receipt(AuditError),
+    /// The partials that this node relays do not combine. The node, the holders or the pin are at fault.
+    #[error("its partials do not lead to the pinned key: {0}")]
+    Partials(CombineError),
     /// The signature over the app key is not by the pinned identity.
     #[error("signature over the app's key is not by the pinned identity (id_pub)")]
     Signature,
@@ -215,6 +220,7 @@ impl NodeFault {
             Self::Status { .. } => "status",
             Self::WrongCluster { .. } => "wrong_cluster",
             Self::Receipt(_) => "receipt",
+            Self::Partials(_) => "partials",
             Self::Signature => "signature",
             Self::Succession => "succession",
             Self::RootCa { .. } => "root_ca",
@@ -274,9 +280,21 @@ impl NodeFault {
     /// Whether another node would most likely refuse as well. It takes a second node to confirm that: one may lie or lag.
     pub(crate) fn is_final(&self) -> bool {
         match self {
-            Self::Refused(refusal) => !refusal.code.retryable() && refusal.code != RefusalCode::Fork,
+            Self::Refused(refusal) => !refusal.code.retryable() && !matches!(refusal.code, RefusalCode::Fork | RefusalCode::NotAdmitted),
             Self::WrongCluster { .. } => true,
             _ => false,
+        }
+    }
+
+    /// Whether at least two of `faults`, which include this one, give the same reason. One node alone may lie or lag.
+    pub(crate) fn is_confirmed(&self, faults: &[(usize, Self)]) -> bool {
+        faults.iter().filter(|(_, other)| self.agrees_with(other)).count() >= 2
+    }
+
+    pub(crate) fn agrees_with(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Refused(one), Self::Refused(other)) => one.code == other.code,
+            _ => self == other || (self.is_unknown_session() && other.is_unknown_session()),
         }
     }
 
@@ -324,6 +342,10 @@ fn list_faults(faults: &[(String, NodeFault)]) -> impl fmt::Display {
     texts.join("; ")
 }
 
+fn list_dissent(dissent: &[(String, NodeFault)]) -> String {
+    if dissent.is_empty() { String::new() } else { format!("; no second node confirms this: {}", list_faults(dissent)) }
+}
+
 fn list_bad(all: &[BadPartial]) -> impl fmt::Display {
     let texts: Vec<String> = all.iter().map(ToString::to_string).collect();
     if texts.is_empty() { "none".to_owned() } else { texts.join("; ") }
@@ -344,7 +366,7 @@ mod tests {
     #[test]
     fn text_from_a_node_moves_no_cursor() {
         let refusal = Refusal::new(RefusalCode::NoQuorum, "\u{1b}[2J", "a\nforged line");
-        let refused = ClientError::Refused { node: "https://kms-1:1".to_owned(), refusal: Box::new(refusal.clone()) };
+        let refused = ClientError::Refused { node: "https://kms-1:1".to_owned(), refusal: Box::new(refusal.clone()), dissent: Vec::new() };
         for error in [refused, failed(vec![NodeFault::Refused(Box::new(refusal))])] {
             assert!(!error.to_string().contains(|c: char| c.is_control()), "{error}");
         }

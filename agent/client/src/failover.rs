@@ -3,7 +3,7 @@
 //! Never: asks all nodes at once.
 //!
 //! The next node is asked when one fails, or when the last one asked has not answered within the hedging delay; the first good answer wins.
-//! A final refusal counts once a second node confirms it, since one node may lie or lag.
+//! A final refusal counts once a second node gives the same code, since one node may lie or lag.
 
 use std::time::Duration;
 
@@ -11,9 +11,6 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 
 use crate::error::NodeFault;
-
-/// Number of final refusals that end the request.
-const FINAL_REFUSALS_NEEDED: usize = 2;
 
 /// The first good answer with the index of its node, or all faults in order.
 pub(crate) async fn first_answer<T, F>(
@@ -27,7 +24,6 @@ where
     let mut waiting = order.iter().copied();
     let mut under_way = FuturesUnordered::new();
     let mut faults = Vec::new();
-    let mut opinions = 0_usize;
     let start = |index: usize| {
         let answer = ask(index);
         async move { (index, answer.await) }
@@ -40,9 +36,8 @@ where
             answer = under_way.next() => match answer {
                 Some((index, Ok(value))) => return Ok((index, value)),
                 Some((index, Err(fault))) => {
-                    opinions = opinions.saturating_add(usize::from(fault.is_final()));
                     faults.push((index, fault));
-                    if opinions >= FINAL_REFUSALS_NEEDED {
+                    if faults.last().is_some_and(|(_, fault)| fault.is_final() && fault.is_confirmed(&faults)) {
                         return Err(faults);
                     }
                     under_way.extend(waiting.next().map(&start));

@@ -48,6 +48,8 @@ struct Health {
     failures: u32,
     /// Sequence number of its last answer among those of all nodes; 0 before the first.
     last_good: u64,
+    /// Its beacons that nodes have rejected since the last release. Its answers do not clear this count.
+    rejected_beacons: u32,
     latency: Option<Duration>,
     asked: u64,
     faults: u64,
@@ -116,6 +118,23 @@ impl Nodes {
             (!in_use.contains(index), health.failures, !is_last_good, health.latency.unwrap_or(Duration::MAX), **index)
         });
         known.into_iter().map(|(index, _)| *index).collect()
+    }
+
+    /// As [`Self::order`], but a node whose beacons were rejected comes after the others.
+    pub(crate) fn order_for_beacon(&self) -> Vec<usize> {
+        let mut order = self.order();
+        let list = self.list();
+        order.sort_by_key(|index| list.nodes.get(index).map(|node| node.health.rejected_beacons));
+        order
+    }
+
+    pub(crate) fn beacon_rejected(&self, index: usize) {
+        self.failed(index);
+        self.note(index, |health| health.rejected_beacons = health.rejected_beacons.saturating_add(1));
+    }
+
+    pub(crate) fn forget_rejected_beacons(&self) {
+        self.list().nodes.values_mut().for_each(|node| node.health.rejected_beacons = 0);
     }
 
     /// Counters of the nodes in use: in the order of the configuration, then of their discovery.

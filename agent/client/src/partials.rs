@@ -24,7 +24,7 @@ const SETS_TRIED_MAX: usize = 1500;
 pub(crate) struct Collector<'a> {
     request: &'a ReleaseRequest,
     req_hash: [u8; 32],
-    recipient: RecipientKey,
+    recipient: &'a RecipientKey,
     combiner: Combiner,
     bad: BTreeMap<NodeIndex, BadPartialFault>,
 }
@@ -40,7 +40,7 @@ pub(crate) enum Collected {
 }
 
 impl<'a> Collector<'a> {
-    pub(crate) fn new(request: &'a ReleaseRequest, recipient: RecipientKey, pin: &Pin) -> Result<Self, ClientError> {
+    pub(crate) fn new(request: &'a ReleaseRequest, recipient: &'a RecipientKey, pin: &Pin) -> Result<Self, ClientError> {
         let failed = |source| ClientError::Partials { bad: Vec::new(), source };
         // The request was encoded and decoded before, so it has 1 to 16 key requests.
         let batch = Batch::of_request(request).map_err(|_| failed(CombineError::TooFew { have: 0, need: 0, culprits: Vec::new() }))?;
@@ -85,7 +85,7 @@ impl<'a> Collector<'a> {
 
     fn open(&mut self, out: &Out) {
         let context = AnswerContext { cluster_id: &self.request.cluster_id, generation: self.request.generation, req_hash: &self.req_hash };
-        let plain = match open_partial(out, &context, &self.recipient) {
+        let plain = match open_partial(out, &context, self.recipient) {
             Ok(plain) => plain,
             Err(error) => {
                 self.bad.insert(out.index, BadPartialFault::Sealed(error));

@@ -12,7 +12,7 @@ use dstack_client::{CaPub, ClientError, KcvError, KcvStore, KmsClient, NodeFault
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, RefusalCode};
 use dstack_ratls::{PeerError, PeerVerifyError};
-use dstack_test_cluster::scripted::{APP, CLUSTER, Cluster, HolderBehaviour, IDENTITY, NodeBehaviour, PK_PRF, ca_pub, root_ca};
+use dstack_test_cluster::scripted::{APP, CLUSTER, Cluster, HolderBehaviour, IDENTITY, Node, NodeBehaviour, PK_PRF, ca_pub, root_ca};
 use dstack_threshold::combine::PartialFault;
 
 const ENV: &str = "a89faa62b8e2acb479a6c6404b78350fe3fd37ef8877091c425dbdd542c125e3";
@@ -36,6 +36,12 @@ fn key_requests() -> Vec<KeyRequest> {
 
 async fn release(client: &KmsClient) -> Result<ReleasedKeys, ClientError> {
     tokio::time::timeout(std::time::Duration::from_secs(60), client.release(&APP, &key_requests())).await.unwrap()
+}
+
+/// A client that does not hedge, so that the order of the answers does not depend on the machine.
+fn sequential_client(cluster: &Cluster, nodes: &[&Node]) -> KmsClient {
+    let settings = Settings { hedge_after: Duration::from_secs(60), discover_every: None, ..Settings::default() };
+    cluster.client_with(pin(), nodes, Vec::new(), None, settings)
 }
 
 fn hex_of(released: &ReleasedKeys) -> Vec<String> {
@@ -85,7 +91,7 @@ async fn a_holder_with_a_wrong_element_is_named_and_the_keys_come_all_the_same()
     let nodes = [cluster.node().await, cluster.node().await];
     for liar in 1..=2 {
         cluster.set_holder(liar, HolderBehaviour::WrongElement);
-        let released = release(&cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None)).await.unwrap();
+        let released = release(&sequential_client(&cluster, &nodes.each_ref())).await.unwrap();
         assert_eq!(hex_of(&released), known_answers());
         assert_eq!(bad(&released), [(NodeIndex(liar), BadPartialFault::Evaluation(PartialFault::Proof))]);
         assert!(!released.holders.contains(&NodeIndex(liar)));
@@ -101,7 +107,7 @@ async fn a_holder_of_another_share_is_found_by_the_sum() {
     let nodes = [cluster.node().await, cluster.node().await];
     for liar in 1..=2 {
         cluster.set_holder(liar, HolderBehaviour::WrongShare);
-        let released = release(&cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None)).await.unwrap();
+        let released = release(&sequential_client(&cluster, &nodes.each_ref())).await.unwrap();
         assert_eq!(hex_of(&released), known_answers());
         assert_eq!(bad(&released), [(NodeIndex(liar), BadPartialFault::OffThePolynomial)]);
         cluster.set_holder(liar, HolderBehaviour::Honest);
@@ -131,11 +137,15 @@ async fn a_wrong_pin_gives_no_key() {
     let pk_prf = hex::decode("d249fcc46ff7b2340980ff6fe0058bdfd6822b3442443be20c8d82d813fa8109").unwrap().try_into().unwrap();
     let client = cluster.client(Pin { pk_prf, ..pin() }, &[&node], Vec::new(), None);
     assert!(matches!(release(&client).await.unwrap_err(), ClientError::Partials { .. }));
+    let others = [cluster.node().await, cluster.node().await];
+    others[1].stop();
+    let client = cluster.client(Pin { pk_prf, ..pin() }, &[&node, &others[0], &others[1]], Vec::new(), None);
+    assert!(matches!(release(&client).await.unwrap_err(), ClientError::Partials { .. }), "two nodes suffice to make it final");
     // Another cluster: found out before a session is made.
     let client = cluster.client(Pin { cluster_id: ClusterId([7; 32]), ..pin() }, &[&node], Vec::new(), None);
     let fault = NodeFault::WrongCluster { pinned: ClusterId([7; 32]), got: CLUSTER };
     assert_eq!(release(&client).await.unwrap_err(), ClientError::NoNode { faults: vec![(node.url.to_string(), fault)] });
-    assert_eq!(cluster.session_keys.lock().unwrap().len(), 1);
+    assert_eq!(cluster.session_keys.lock().unwrap().len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -263,6 +273,45 @@ async fn refusals_surface_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_final_refusal_that_no_second_node_repeats_is_retried() {
+    let cluster = Cluster::new();
+    let nodes = [cluster.node().await, cluster.node().await];
+    nodes[0].set_behaviour(NodeBehaviour::Refuses(RefusalCode::AppRevoked));
+    let refusing = [RefusalCode::NoLeader, RefusalCode::AppUnknown, RefusalCode::BeaconStale].map(NodeBehaviour::Refuses);
+    for behaviour in refusing.into_iter().chain([NodeBehaviour::Status(500)]) {
+        nodes[1].set_behaviour(behaviour);
+        let error = release(&cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None)).await.unwrap_err();
+        assert!(error.retryable() && error.to_string().contains("no second node"), "{behaviour:?}: {error}");
+
+        cluster.asked.store(0, Ordering::SeqCst);
+        let client = cluster.patient_client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None, Duration::from_secs(50));
+        let recovers = async {
+            while cluster.asked.load(Ordering::SeqCst) <= nodes.len() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            nodes[1].set_behaviour(NodeBehaviour::Honest);
+            Ok(())
+        };
+        let (released, ()) = tokio::try_join!(release(&client), recovers).unwrap();
+        assert_eq!(hex_of(&released), known_answers());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_different_refusals_do_not_hide_a_node_that_serves() {
+    let cluster = Cluster::new();
+    let nodes = [cluster.node().await, cluster.node().await, cluster.node().await];
+    nodes[0].set_behaviour(NodeBehaviour::Refuses(RefusalCode::AppRevoked));
+    nodes[1].set_behaviour(NodeBehaviour::Refuses(RefusalCode::AppUnknown));
+    let client = cluster.client(pin(), &nodes.each_ref(), Vec::new(), None);
+    assert_eq!(hex_of(&release(&client).await.unwrap()), known_answers());
+    // Nodes of release 0.1.0 refuse like this while they join.
+    nodes[..2].iter().for_each(|node| node.set_behaviour(NodeBehaviour::Refuses(RefusalCode::NotAdmitted)));
+    let client = cluster.client(pin(), &nodes.each_ref(), Vec::new(), None);
+    assert_eq!(hex_of(&release(&client).await.unwrap()), known_answers());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_session_is_used_for_fifty_minutes() {
     let cluster = Cluster::new();
     let node = cluster.node().await;
@@ -363,6 +412,61 @@ async fn a_node_with_a_false_beacon_keeps_nobody_from_the_keys() {
     assert_eq!(hex_of(&release(&client).await.unwrap()), known_answers());
     let alone = cluster.client(pin(), &[&nodes[0]], Vec::new(), None);
     assert!(matches!(release(&alone).await.unwrap_err(), ClientError::NoNode { .. }));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_invents_beacons_is_not_asked_for_the_next_one() {
+    let cluster = Cluster::new();
+    let nodes = [cluster.node().await, cluster.node().await, cluster.node().await];
+    for behaviour in [NodeBehaviour::OwnBeacon, NodeBehaviour::OwnBeaconAndReceipt] {
+        nodes[0].set_behaviour(behaviour);
+        let client = sequential_client(&cluster, &nodes.each_ref());
+        assert_eq!(hex_of(&release(&client).await.unwrap()), known_answers(), "{behaviour:?}");
+        assert!(client.nodes().tallies().iter().all(|tally| tally.faults > 0), "the false beacon was used");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_holder_that_lies_and_then_refuses_is_excluded_in_its_turn() {
+    let cluster = Cluster::new();
+    let nodes = [cluster.node().await, cluster.node().await, cluster.node().await];
+    cluster.set_holder(2, HolderBehaviour::WrongShare);
+    for behaviour in [NodeBehaviour::SpoilsAll, NodeBehaviour::Refuses(RefusalCode::AppRevoked)] {
+        for liar in &nodes {
+            nodes.iter().for_each(|node| node.set_behaviour(NodeBehaviour::NeedsHolder(1)));
+            liar.set_behaviour(behaviour);
+            let released = release(&sequential_client(&cluster, &nodes.each_ref())).await.unwrap();
+            assert_eq!(hex_of(&released), known_answers());
+            assert_eq!(released.holders, [NodeIndex(1), NodeIndex(3)]);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_beacon_from_the_future_is_given_up_within_a_session() {
+    let cluster = Cluster::new();
+    let nodes = [cluster.node().await, cluster.node().await, cluster.node().await];
+    let client = sequential_client(&cluster, &nodes.each_ref());
+    release(&client).await.unwrap();
+    nodes[0].set_behaviour(NodeBehaviour::OwnBeacon);
+    // The session's beacon must grow old, so that the client asks for another.
+    tokio::time::sleep(Duration::from_secs(45)).await;
+    assert_eq!(hex_of(&release(&client).await.unwrap()), known_answers());
+    assert_eq!(cluster.session_keys.lock().unwrap().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_cannot_have_honest_holders_excluded_at_other_nodes() {
+    let cluster = Cluster::new();
+    let nodes = [cluster.node().await, cluster.node().await];
+    nodes[0].set_behaviour(NodeBehaviour::SpoilsAll);
+    for own_holder in [HolderBehaviour::Honest, HolderBehaviour::WrongElement, HolderBehaviour::WrongShare] {
+        cluster.set_holder(1, own_holder);
+        let client = sequential_client(&cluster, &nodes.each_ref());
+        assert_eq!(hex_of(&release(&client).await.unwrap()), known_answers(), "{own_holder:?}");
+    }
+    nodes[1].set_behaviour(NodeBehaviour::Refuses(RefusalCode::NoLeader));
+    assert!(release(&cluster.client(pin(), &nodes.each_ref(), Vec::new(), None)).await.unwrap_err().retryable());
 }
 
 #[tokio::test(flavor = "multi_thread")]

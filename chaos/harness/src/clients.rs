@@ -191,7 +191,7 @@ impl App {
 
     async fn client_keys(&self, client: &KmsClient) -> Result<Answer, Failure> {
         let released = client.release(&self.guest.app_id, &key_requests()).await.map_err(|error| match error.refusal() {
-            Some(refusal) => Failure::refused(refusal.code, &error),
+            Some(refusal) => Failure { is_retryable: error.retryable(), ..Failure::refused(refusal.code, &error) },
             None if error.retryable() => Failure::unreachable(error),
             None => Failure::invalid(error),
         })?;

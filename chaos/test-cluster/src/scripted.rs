@@ -74,10 +74,18 @@ pub enum NodeBehaviour {
     ReceiptOfItsOwnLog,
     /// Returns a beacon that is not in the log.
     FalseBeacon,
+    /// Returns a beacon that is not in the log, accepts the sessions on it, and refuses their releases.
+    OwnBeacon,
+    /// As `OwnBeacon`, but answers with a receipt and no partials.
+    OwnBeaconAndReceipt,
     /// Records the intent, then reports too few partials.
     RecordsOnly,
     /// Corrupts the partials of all other share holders.
     SpoilsOthers,
+    /// Corrupts all partials, and excludes no holder.
+    SpoilsAll,
+    /// Is honest, but a lying holder refuses it whenever this honest holder is excluded.
+    NeedsHolder(u16),
 }
 
 /// The behaviour of a share holder.
@@ -133,7 +141,7 @@ impl Drop for Node {
     }
 }
 
-struct FixedBeacon;
+struct FixedBeacon(Arc<Mutex<NodeBehaviour>>);
 
 fn beacon() -> [u8; 32] {
     [0xbe; 32]
@@ -145,7 +153,8 @@ impl Beacons for FixedBeacon {
     }
 
     fn beacon(&self, beacon_pos: u64) -> Option<[u8; 32]> {
-        (beacon_pos == BEACON_POS).then(beacon)
+        (beacon_pos == BEACON_POS || matches!(*self.0.lock().unwrap(), NodeBehaviour::OwnBeacon | NodeBehaviour::OwnBeaconAndReceipt))
+            .then(beacon)
     }
 }
 
@@ -209,8 +218,8 @@ impl Cluster {
         let certified = CertifiedIdentity::for_node((self.now())(), Duration::from_secs(3600), |report_data| {
             machine.evidence(report_data).map_err(|error| error.to_string())
         });
-        let verifier = || Arc::new(AttestVerifier::new(self.material()).with_beacons(Arc::new(FixedBeacon)));
         let behaviour = Arc::new(Mutex::new(NodeBehaviour::Honest));
+        let verifier = || Arc::new(AttestVerifier::new(self.material()).with_beacons(Arc::new(FixedBeacon(Arc::clone(&behaviour)))));
         let router = Router::new()
             .route(PATH_BEACON, get(serve_beacon))
             .route(PATH_NODES, get(serve_nodes))
@@ -344,7 +353,8 @@ async fn serve_beacon(Extension(behaviour): Extension<Arc<Mutex<NodeBehaviour>>>
         return answer;
     }
     let cluster_id = if behaviour == NodeBehaviour::OtherCluster { ClusterId([9; 32]) } else { CLUSTER };
-    let beacon_pos = if behaviour == NodeBehaviour::FalseBeacon { BEACON_POS + 1 } else { BEACON_POS };
+    let is_false = matches!(behaviour, NodeBehaviour::FalseBeacon | NodeBehaviour::OwnBeacon | NodeBehaviour::OwnBeaconAndReceipt);
+    let beacon_pos = BEACON_POS + u64::from(is_false);
     let answer = BeaconAnswer { cluster_id, generation: Generation(0), beacon_pos, beacon: beacon(), log_time: UnixMillis(1) };
     (StatusCode::OK, answer.encode())
 }
@@ -422,7 +432,19 @@ async fn serve_release(
     if let Some(answer) = scripted_failure(behaviour).await {
         return answer;
     }
-    let ask = ReleaseAsk::decode(&body).unwrap();
+    let mut ask = ReleaseAsk::decode(&body).unwrap();
+    match behaviour {
+        NodeBehaviour::OwnBeacon => return refuse(RefusalCode::AppRevoked, "something else", "this"),
+        NodeBehaviour::OwnBeaconAndReceipt => {
+            return (StatusCode::OK, ReleaseAnswer { receipt: cluster.record(&ask), outs: Vec::new() }.encode());
+        }
+        NodeBehaviour::SpoilsAll => ask.exclude.clear(),
+        NodeBehaviour::NeedsHolder(index) if ask.exclude.contains(&NodeIndex(index)) => {
+            return refuse(RefusalCode::Overloaded, "a partial", "none");
+        }
+        _ if ask.request.beacon_pos > BEACON_POS => return refuse(RefusalCode::NotYet, "a beacon that is applied", "a later one"),
+        _ => {}
+    }
     let Some(AttestedClient { identity, evidence, spki, session: Some(BEACON_POS) }) = peer.attested else {
         return refuse(RefusalCode::NotASession, "a session", "none");
     };
@@ -449,6 +471,7 @@ async fn serve_release(
             let nodes = frontier.append_batch(&[record.leaf()]).unwrap();
             receipt = make_receipt(receipt.intent, record, &nodes, nodes.size()).unwrap();
         }
+        NodeBehaviour::SpoilsAll => outs.iter_mut().for_each(|out| out.ct[0] ^= 1),
         NodeBehaviour::SpoilsOthers => outs.iter_mut().filter(|out| out.index != NodeIndex(1)).for_each(|out| out.ct[0] ^= 1),
         _ => {}
     }
