@@ -127,7 +127,7 @@ fn the_image_boots_as_computed_whatever_its_host_says_and_holds_a_share() {
 
     sh(dir, &format!("{dstack} cluster form up --key alice.key --yes --collateral bundle.json --timeout 5m"));
     sh(dir, &format!("{dstack} cluster may-stop 2 --genesis up/cluster --wait 2m"));
-    await_line(&mut consoles[0], "certificate of the dstack listener issued");
+    await_line(&mut consoles[0], "certificate of the dstack listener installed");
     consoles[0].kill();
     assert!(sh(dir, "e2fsck -y kms-0/data.raw > /dev/null || true; debugfs -R 'ls node' kms-0/data.raw").contains("handover.bin"));
 }

@@ -7,6 +7,7 @@
 //! request in the replicated state, and does not use up the six requests that the log allows in an hour.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -69,6 +70,8 @@ pub(super) struct Renewal {
     hosts: Vec<String>,
     chain: Arc<ServerChain>,
     presents_newest_ca: bool,
+    /// The log position of the certificate in use; 0 before the first.
+    installed_pos: AtomicU64,
 }
 
 /// This node's part of the applied state.
@@ -83,7 +86,7 @@ struct Observed {
 impl Renewal {
     pub(super) fn new(parts: Parts, form: ServerForm, hosts: Vec<String>, chain: Arc<ServerChain>) -> Self {
         parts.listener_status.waits(form, "this node's seat, the root and its signature");
-        Self { parts, form, hosts, chain, presents_newest_ca: false }
+        Self { parts, form, hosts, chain, presents_newest_ca: false, installed_pos: AtomicU64::new(0) }
     }
 
     fn generation(&self, state: &State) -> Generation {
@@ -120,8 +123,7 @@ impl Renewal {
         match self.renew(observed).await {
             Ok(signed) => {
                 status.up_to_date(form);
-                let renewal_ms = self.install(&signed).await.map(|due| due.0);
-                info!(form = form.name(), hosts = ?self.hosts, renewal_ms, "certificate of the dstack listener issued");
+                self.install(&signed).await;
                 CHECK_INTERVAL
             }
             Err(error) => {
@@ -160,7 +162,11 @@ impl Renewal {
             signed.ask.object.generation(),
             evidence_expiry.min(signed.ask.log_time.plus_ms(LIFE_MS)),
         );
-        Some(renewal_time(signed.ask.log_time, evidence_expiry))
+        let due = renewal_time(signed.ask.log_time, evidence_expiry);
+        if self.installed_pos.swap(signed.pos, Ordering::Relaxed) != signed.pos {
+            info!(form = self.form.name(), hosts = ?self.hosts, renewal_ms = due.0, "certificate of the dstack listener installed");
+        }
+        Some(due)
     }
 
     /// Has the root sign the pending request if that is still fresh, and a new one otherwise.

@@ -2,11 +2,14 @@
 
 use std::sync::Arc;
 
-use dstack_actors::ports::{Evidence, Now};
+use dstack_actors::combine::OwnRequest;
+use dstack_actors::ports::{Evidence, Later, Now};
+use dstack_actors::signing::Signing;
 use dstack_attest::wire::Attestation;
 use dstack_protocol::governance::{ActionKind, Object};
-use dstack_protocol::sign::{ServerForm, SignKey};
-use dstack_protocol::{NodeIndex, Seat, UnixMillis};
+use dstack_protocol::sign::{ServerForm, SignKey, SignObject};
+use dstack_protocol::state::SignedRow;
+use dstack_protocol::{NodeIndex, Refusal, RefusalCode, Seat, UnixMillis};
 use dstack_test_cluster::cluster::Cluster;
 use dstack_test_cluster::holders::Node;
 use dstack_test_cluster::members::{Member, Net};
@@ -14,6 +17,7 @@ use dstack_test_cluster::{run, until};
 
 use super::super::certificate::Renewal;
 use super::super::context::Parts;
+use super::super::signatures::Signatures;
 use super::GENERATION;
 use super::world::parts;
 
@@ -85,4 +89,34 @@ fn s8_server_certificates_are_renewed_in_time_until_the_node_is_revoked() {
         assert!(not_ready().unwrap().contains("SIGN_AUTHOR"), "{:?}", not_ready());
         members.into_iter().for_each(|member| drop(member.kill()));
     });
+}
+
+/// Has the signature committed, and then fails as a node does that applies it too late.
+struct AppliedLate(Signing);
+
+impl Signatures for AppliedLate {
+    fn sign(&self, object: SignObject, release: Option<OwnRequest>) -> Later<Result<SignedRow, Refusal>> {
+        let signed = Signatures::sign(&self.0, object, release);
+        Box::pin(async { signed.await.and(Err(Refusal::new(RefusalCode::NotYet, "the signature applied", "not yet"))) })
+    }
+}
+
+#[test]
+fn a_certificate_that_is_applied_late_is_installed_and_logged_once() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let _logging = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).finish());
+    run(async {
+        let (cluster, net) = (Cluster::new(3, 0), Net::new());
+        let members = Member::formed(&cluster, &net).await;
+        let node = Node::with(&cluster, 3, members[2].shares.clone(), cluster.verifier(), 8);
+        let parts = parts(&cluster, &node, Arc::new(AppliedLate(members[2].signing.clone())));
+        let renewal = Renewal::new(parts.clone(), ServerForm::Attested, vec!["kms-3.test".to_owned()], Arc::default());
+        for _ in 0..3 {
+            renewal.step().await;
+        }
+        assert_eq!(parts.listener_status.not_ready(node.now.get()), None);
+        members.into_iter().for_each(|member| drop(member.kill()));
+    });
+    let log = std::fs::read_to_string(file.path()).unwrap();
+    assert_eq!(["dstack listener, will retry", "dstack listener installed"].map(|line| log.matches(line).count()), [1, 1], "{log}");
 }
