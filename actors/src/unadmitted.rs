@@ -4,7 +4,7 @@
 
 use dstack_protocol::{Refusal, RefusalCode};
 
-/// Replaces a refusal of this node, by itself, the log or a peer, with [`RefusalCode::NotReady`]. Other refusals pass unchanged.
+/// Returns [`RefusalCode::NotReady`] if `refusal` means that this node is not admitted. Other refusals pass unchanged.
 pub(crate) fn as_not_ready(refusal: Refusal) -> Refusal {
     match refusal.code {
         RefusalCode::NotAdmitted | RefusalCode::NotTheCoordinator | RefusalCode::SignAuthor => {
