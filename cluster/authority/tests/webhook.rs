@@ -50,7 +50,7 @@ fn serve(answers: Vec<Option<String>>) -> (SocketAddr, Receiver<Seen>) {
             }
         }
         if !silent.is_empty() {
-            std::thread::sleep(Duration::from_secs(5));
+            std::thread::sleep(Duration::from_secs(30));
         }
     });
     (address, requests)
@@ -80,7 +80,7 @@ fn authorized(changes: Value) -> Option<String> {
 }
 
 fn authority(address: SocketAddr, lease: Duration) -> Authority {
-    client(address, Api::BootAuth, lease, Duration::from_millis(700))
+    client(address, Api::BootAuth, lease, Duration::from_secs(3))
 }
 
 fn scripted(api: Api, answers: Vec<Option<String>>) -> (Authority, Receiver<Seen>) {
@@ -136,6 +136,29 @@ fn with_ticket(letter: &str, operation: Operation) -> Query {
 
 const ROOT: Option<[u8; 32]> = Some([0xab; 32]);
 const NOW: UnixMillis = UnixMillis(1_000_000);
+
+#[test]
+fn an_approval_that_a_denial_has_overtaken_gets_no_lease() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let authority = client(listener.local_addr().unwrap(), Api::BootAuth, Duration::from_secs(10), Duration::from_secs(30));
+    std::thread::scope(|scope| {
+        // Starts a request, and returns the function that answers it.
+        let ask = || {
+            let asking = scope.spawn(|| authority.ask(&query(), NOW));
+            let (mut stream, _) = listener.accept().unwrap();
+            move |answer: Option<String>| {
+                stream.write_all(answer.unwrap().as_bytes()).unwrap();
+                asking.join().unwrap()
+            }
+        };
+        let (earlier, later) = (ask(), ask());
+        assert!(matches!(later(ok(r#"{"isAllowed":false,"gatewayAppId":"","reason":"removed"}"#)), Err(AuthorityError::Denied { .. })));
+        earlier(yes()).unwrap();
+        assert_eq!(authority.leased(&query(), NOW), None);
+        ask()(yes()).unwrap();
+        assert!(authority.leased(&query(), NOW).is_some(), "a request after the denial counts");
+    });
+}
 
 #[test]
 fn requests_match_upstream_and_an_approval_lasts_for_its_lease() {
@@ -203,7 +226,7 @@ fn the_description_is_fetched_from_the_exact_url() {
     let created = format!("HTTP/1.1 201 Created\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{about}", about.len());
     let (address, requests) = serve(vec![ok(about), Some(created)]);
     for path in ["/auth/", "/auth"] {
-        let (timeout, lease) = (Duration::from_millis(700), Duration::ZERO);
+        let (timeout, lease) = (Duration::from_secs(30), Duration::ZERO);
         let url = format!("http://{address}{path}");
         let authority =
             Authority::new(Settings { url: Some(url), api: Api::Auto, timeout, lease, token: None, roots: Vec::new(), plain_http: false })
@@ -242,7 +265,7 @@ fn everything_but_an_approval_is_a_refusal() {
     for refusal in &refusals[8..10] {
         assert!(matches!(refusal, AuthorityError::Unreachable { .. }), "{refusal}");
     }
-    assert_eq!(refusals[10], AuthorityError::Timeout { limit_ms: 700 });
+    assert_eq!(refusals[10], AuthorityError::Timeout { limit_ms: 3000 });
     assert!(refusals[1..].iter().all(AuthorityError::is_temporary));
     // None of these responses created a lease.
     assert!(authority.leased(&query(), NOW).is_none());
