@@ -8,7 +8,7 @@ use dstack_certificates::identity;
 use dstack_protocol::codec::{DecodeError, Reader, Writer};
 use dstack_protocol::rpc::PATH_APP_KEY;
 use dstack_protocol::sign::AppPkClaim;
-use dstack_protocol::{AppId, Wire};
+use dstack_protocol::{AppId, RefusalCode, Wire};
 use dstack_secret::Locked;
 use hyper::Method;
 use k256::ecdsa::signature::hazmat::PrehashSigner as _;
@@ -49,10 +49,20 @@ impl KmsClient {
     /// # Errors
     /// As [`Self::app_key_signature`].
     pub async fn app_key_signature_under(&self, pin: Pin, app_id: &AppId, app_key: &Locked<32>) -> Result<[u8; 65], ClientError> {
+        let first = match self.claim(pin, app_id, app_key).await {
+            // Nodes refuse a false beacon like any invalid claim. The second claim has the beacon of another node.
+            Err(error) if error.refusal().is_some_and(|refusal| refusal.code == RefusalCode::ClaimInvalid) => error,
+            outcome => return outcome,
+        };
+        // Either beacon may be the false one, so the error is final only if both are.
+        self.claim(pin, app_id, app_key).await.map_err(|second| if first.retryable() { first } else { second })
+    }
+
+    async fn claim(&self, pin: Pin, app_id: &AppId, app_key: &Locked<32>) -> Result<[u8; 65], ClientError> {
         let request_id = self.begin()?;
         let signer = app_key.expose(|bytes| SigningKey::from_slice(bytes)).map_err(|_| ClientError::AppKey)?;
         let app_pk: [u8; 33] = signer.verifying_key().to_sec1_point(true).as_bytes().try_into().map_err(|_| ClientError::AppKey)?;
-        let (_, beacon) = self.anonymous_beacon(&request_id).await?;
+        let (beacon_source, beacon) = self.anonymous_beacon(&request_id).await?;
         let mut claim = AppPkClaim {
             generation: pin.generation,
             app_id: *app_id,
@@ -78,6 +88,11 @@ impl KmsClient {
             let is_right = by.is_some_and(|by| pin.id_pub.is_none_or(|pinned| pinned == by));
             if is_right { Ok(signature) } else { Err(self.reject_answer(index, NodeFault::Signature)) }
         });
-        outcome.await.map(|(_, signature)| signature).map_err(|faults| self.failed(faults))
+        outcome.await.map(|(_, signature)| signature).map_err(|faults| {
+            if faults.iter().any(|(_, fault)| fault.refusal().is_some_and(|refusal| refusal.code == RefusalCode::ClaimInvalid)) {
+                self.nodes().beacon_rejected(beacon_source);
+            }
+            self.failed(faults)
+        })
     }
 }

@@ -452,6 +452,7 @@ async fn a_beacon_from_the_future_is_given_up_within_a_session() {
     // The session's beacon must grow old, so that the client asks for another.
     tokio::time::sleep(Duration::from_secs(45)).await;
     assert_eq!(hex_of(&release(&client).await.unwrap()), known_answers());
+    assert!(client.nodes().tallies().iter().all(|tally| tally.faults > 0), "the false beacon was used");
     assert_eq!(cluster.session_keys.lock().unwrap().len(), 1);
 }
 
@@ -483,6 +484,19 @@ async fn the_identity_signs_the_apps_key_and_no_other_does() {
     assert!(refused.to_string().contains("id_pub"), "{refused}");
     node.set_behaviour(NodeBehaviour::Status(404));
     assert!(signed(Some(identity)).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_false_beacon_keeps_no_app_from_the_signature_of_its_key() {
+    let cluster = Cluster::new();
+    let nodes = [cluster.node().await, cluster.node().await, cluster.node().await];
+    let key = dstack_secret::Locked::new(dstack_secret::Secret::take(&mut [7; 32]));
+    nodes[0].set_behaviour(NodeBehaviour::FalseBeacon);
+    let client = sequential_client(&cluster, &nodes.each_ref());
+    client.app_key_signature(&APP, &key).await.unwrap();
+    assert_eq!(client.nodes().tallies()[1].faults, 1, "the false beacon was used");
+    nodes.iter().for_each(|node| node.set_behaviour(NodeBehaviour::FalseBeacon));
+    assert!(!client.app_key_signature(&APP, &key).await.unwrap_err().retryable());
 }
 
 #[tokio::test(flavor = "multi_thread")]

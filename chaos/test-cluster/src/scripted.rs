@@ -262,7 +262,8 @@ impl Cluster {
         patience: Duration,
     ) -> KmsClient {
         let settings = Settings {
-            hedge_after: Duration::from_millis(400),
+            // Tests count requests, so only a silent node may cause a hedge.
+            hedge_after: Duration::from_secs(4),
             patience,
             request_timeout: Duration::from_secs(8),
             discover_every: None,
@@ -405,7 +406,9 @@ async fn serve_app_key(
         return answer;
     }
     let claim = AppPkClaim::decode(&body).unwrap();
-    assert_eq!((claim.beacon_pos, claim.beacon), (BEACON_POS, beacon()));
+    if (claim.beacon_pos, claim.beacon) != (BEACON_POS, beacon()) {
+        return refuse(RefusalCode::ClaimInvalid, "a beacon of this log", "another");
+    }
     let material = cluster.material();
     let context = dstack_attest::VerifyContext {
         now: (cluster.now())(),
