@@ -259,21 +259,26 @@ fn a_lease_in_use_is_renewed_beside_the_request_that_finds_it_old() {
     run(async {
         let w = World::registered();
         assert_eq!(w.code().await, None);
-        let asked = w.asked()[0];
-        let old = w.nodes[0].now.get().plus_ms(8_000);
-        w.nodes.iter().for_each(|node| node.now.set(old));
+        let ((request, _), identity) = (w.guest.request(&w.cluster, w.disk()), identity(&w.cluster, &w.guest.evidence));
+        let leased = || w.nodes[0].holder.authority().unwrap().leased(&request, &identity, None);
+        let (start, server) = (w.nodes[0].now.get(), &w.authorities[0]);
+        let set_age = |ms| w.nodes.iter().for_each(|node| node.now.set(start.plus_ms(ms)));
+
+        // The request is served while the authority holds back its answer.
+        let received = server.received();
+        server.hold(true);
+        set_age(8_000);
         assert_eq!(w.code().await, None);
-        dstack_test_cluster::until("the renewal", || (w.asked()[0] > asked).then_some(())).await;
-        // A renewal extends the lease, and a denial at a renewal ends it early.
-        let over = w.nodes[0].now.get().plus_ms(7_900);
-        w.nodes.iter().for_each(|node| node.now.set(over));
+        dstack_test_cluster::until("the renewal's query", || (server.received() > received).then_some(())).await;
+        set_age(10_000);
+        assert!(leased().is_none());
+        server.hold(false);
+        dstack_test_cluster::until("the extended lease", leased).await;
+
+        // A denial at the next renewal ends the lease before its 18 s.
         w.forget_app(&[1]);
-        dstack_test_cluster::until("the lease's end", || {
-            let leased = w.nodes[0].holder.authority().unwrap();
-            let (request, _) = w.guest.request(&w.cluster, w.disk());
-            leased.leased(&request, &identity(&w.cluster, &w.guest.evidence), None).is_none().then_some(())
-        })
-        .await;
+        set_age(15_900);
+        dstack_test_cluster::until("the lease's end", || leased().is_none().then_some(())).await;
         assert_eq!(w.code().await, Some(RefusalCode::AuthorityDenied));
     });
 }

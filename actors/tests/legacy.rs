@@ -166,7 +166,8 @@ fn a_silent_peer_costs_one_delay_and_a_liar_is_replaced() {
         let noise = Out { index: NodeIndex(2), epoch: Epoch(1), kem: [1; 32], ct: vec![2; 64] };
         for behaviour in [PeerBehaviour::Honest(Arc::clone(&liar.holder)), PeerBehaviour::Replies(noise.encode())] {
             let size = w.cluster.log.size();
-            let peers = InProcess::measured(w.peers(&[(2, behaviour)]), &[(2, 1), (3, 5)]);
+            let other = PeerBehaviour::Behind(Arc::clone(&w.nodes[2].holder), Seat(2));
+            let peers = InProcess::measured(w.peers(&[(2, behaviour), (3, other)]), &[(2, 1), (3, 5)]);
             assert_eq!(bytes(&w.served(1, peers.clone()).await.unwrap()), honest);
             assert_eq!(w.cluster.log.size(), size + 2, "the same request again: recorded once");
             let sent_go = peers.reached(PATH_PEER_GO);

@@ -11,7 +11,7 @@ use dstack_actors::share_holder::ShareHolderPool;
 use dstack_protocol::release::Out;
 use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO, ReleaseAnswer};
 use dstack_protocol::{Epoch, Generation, NodeIndex, RefusalCode, Seat, Wire as _};
-use dstack_release::hedging_delay::HEDGE_AFTER_FIRST;
+use dstack_release::hedging_delay::{HEDGE_AFTER_FIRST, HEDGE_AFTER_MAX};
 use dstack_test_cluster::client::{Client, combine, combine_certified};
 use dstack_test_cluster::cluster::{Cluster, copy, expected_outputs, with_index};
 use dstack_test_cluster::holders::Node;
@@ -46,6 +46,8 @@ impl World {
         let exclude: Vec<NodeIndex> = exclude.iter().map(|index| NodeIndex(*index)).collect();
         let (request, recipient) = self.client.request(&self.cluster, self.client.key_requests());
         let coordinator = self.nodes[0].coordinator(peers, 8);
+        // With the longest delay, an honest holder on a busy machine causes no hedge.
+        coordinator.hedging_delay.lock().unwrap().record(HEDGE_AFTER_MAX);
         let answer = coordinator.release(self.client.ask(&request), &exclude).await?;
         assert_eq!(answer.outs.len(), usize::from(self.cluster.log.read(|state| state.genesis.t)));
         let keys = combine(&self.cluster, &request, &recipient, &answer).unwrap();
@@ -175,8 +177,8 @@ fn a_silent_holder_costs_one_delay() {
         let began = Instant::now();
         w.release(peers.clone(), &[]).await.unwrap();
         let took = began.elapsed();
-        assert!(took >= HEDGE_AFTER_FIRST, "{took:?}: seat 3 is asked only once seat 2 is late");
-        assert!(took < HEDGE_AFTER_FIRST + Duration::from_secs(2), "{took:?}: far less than its connection's timeout of 3 s");
+        assert!(took >= HEDGE_AFTER_MAX, "{took:?}: seat 3 is asked only once seat 2 is late");
+        assert!(took < HEDGE_AFTER_MAX + Duration::from_secs(2), "{took:?}: far less than its connection's timeout of 3 s");
         assert_eq!(peers.reached(PATH_PEER_GO), vec![Seat(3)]);
     });
 }
@@ -192,7 +194,7 @@ fn holders_that_take_the_ask_and_never_answer_cost_one_delay_together() {
         let began = Instant::now();
         w.release(peers.clone(), &[]).await.unwrap();
         let took = began.elapsed();
-        assert!(took >= HEDGE_AFTER_FIRST && took < Duration::from_secs(2), "{took:?}");
+        assert!(took >= HEDGE_AFTER_MAX && took < Duration::from_secs(2), "{took:?}");
         let mut sent_go = peers.reached(PATH_PEER_GO);
         sent_go.sort_unstable();
         assert_eq!(sent_go, [2, 3, 4, 5, 6].map(Seat), "one more for each that is late; the last one rests");
@@ -230,7 +232,7 @@ fn a_wrong_partial_is_named_and_dropped_and_the_keys_are_served() {
         let liar = Node::start(&w.cluster, 2, with_index(&w.shares[2], NodeIndex(2)));
         let manners = [(2, PeerBehaviour::Honest(Arc::clone(&liar.holder)))];
         let coordinator = w.nodes[0].coordinator(InProcess::measured(w.peers(&manners), &[(2, 1), (3, 5)]), 8);
-        let answer = coordinator.release(w.client.ask(&request), &[]).await.unwrap();
+        let answer = coordinator.release(w.client.ask(&request), &[NodeIndex(3)]).await.unwrap();
         assert_eq!(answer.outs.iter().map(|out| out.index.0).collect::<Vec<_>>(), vec![1, 2]);
         let failed = combine(&w.cluster, &request, &recipient, &answer).unwrap_err();
         assert_eq!(failed, CombineError::NoSet { failed_sets: vec![vec![NodeIndex(1), NodeIndex(2)]], culprits: vec![] });

@@ -114,6 +114,16 @@ pub fn await_all(cluster: &mut Cluster, what: &str, wanted: impl Fn(&Value) -> b
     until(what, FORMING, || cluster.nodes().iter_mut().try_fold(Value::Null, check)).unwrap()
 }
 
+/// Waits until a text contains `part`. A log line or a metric can appear later than its event.
+#[track_caller]
+pub fn await_text(part: &str, mut read: impl FnMut() -> String) {
+    let check = || match read() {
+        text if text.contains(part) => Ok(()),
+        got => Err(ClusterError::Unexpected { from: "the process".to_owned(), got }),
+    };
+    until(part, FORMING, check).unwrap();
+}
+
 /// Waits until all nodes hold shares of an epoch after `epoch` and no older one is kept, and returns that epoch.
 #[track_caller]
 pub fn await_epoch_after(cluster: &mut Cluster, epoch: u64) -> u64 {

@@ -40,10 +40,11 @@ pub fn compose_file(dir: &Path, name: &str, image: &str) -> std::path::PathBuf {
     path
 }
 
-/// Measures and registers an app.
+/// Measures and registers an app, and waits until every running holder knows it.
 pub fn registered(cluster: &Cluster, name: &str, kind: MachineKind) -> App {
     let app = cluster.measure(name, &compose_file(cluster.dir(), name, "alpine:3"), kind).unwrap();
     assert_eq!(cluster.register(&app, &[&app.compose_hash]).unwrap(), "applied");
+    cluster.wait_for_equal_apps().unwrap();
     app
 }
 

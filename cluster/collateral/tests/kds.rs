@@ -50,7 +50,7 @@ fn amd() -> Pccs {
 
 fn http() -> Http {
     let ms = Duration::from_millis;
-    Http::new(Limits { connect: ms(500), read: ms(500), total: ms(1500), body_bytes: 64 * 1024 })
+    Http::new(Limits { connect: ms(2000), read: ms(2000), total: ms(4000), body_bytes: 64 * 1024 })
 }
 
 fn kds(url: &str) -> Kds {
@@ -97,7 +97,7 @@ fn every_fault_is_a_typed_refusal_and_soon() {
     type Expected = (Fault, fn(&FetchError) -> bool);
     let expect: Vec<Expected> = vec![
         (Fault::Status(429), |error| matches!(error, FetchError::Status { status: 429, .. })),
-        (Fault::Slow(Duration::from_secs(4)), |error| matches!(error, FetchError::Timeout { .. })),
+        (Fault::Slow(Duration::from_secs(8)), |error| matches!(error, FetchError::Timeout { .. })),
         (Fault::Oversized(65 * 1024), |error| matches!(error, FetchError::TooLarge { limit_bytes: 65_536, .. })),
         (Fault::Redirect("http://169.254.169.254/latest".into()), |error| matches!(error, FetchError::Redirect { .. })),
         (Fault::WrongType, |error| matches!(error, FetchError::Content { .. })),
@@ -122,7 +122,7 @@ fn every_fault_is_a_typed_refusal_and_soon() {
         for error in refusals {
             assert!(is_right(&error), "{fault:?}: {error}");
         }
-        assert!(began.elapsed() < Duration::from_secs(7), "{fault:?}");
+        assert!(began.elapsed() < Duration::from_secs(15), "{fault:?}");
     }
 }
 

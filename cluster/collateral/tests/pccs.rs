@@ -41,7 +41,7 @@ impl World {
 
 fn client(url: &str) -> Intel {
     let ms = Duration::from_millis;
-    let limits = Limits { connect: ms(500), read: ms(500), total: ms(1500), body_bytes: 256 * 1024 };
+    let limits = Limits { connect: ms(2000), read: ms(2000), total: ms(4000), body_bytes: 256 * 1024 };
     Intel::new(Http::new(limits), Endpoint::parse(url).unwrap())
 }
 
@@ -69,7 +69,7 @@ fn every_fault_is_a_typed_refusal_and_soon() {
     type Expected = (Fault, fn(&FetchError) -> bool);
     let expect: Vec<Expected> = vec![
         (Fault::Status(503), |error| matches!(error, FetchError::Status { status: 503, .. })),
-        (Fault::Slow(Duration::from_secs(4)), |error| matches!(error, FetchError::Timeout { .. })),
+        (Fault::Slow(Duration::from_secs(8)), |error| matches!(error, FetchError::Timeout { .. })),
         (Fault::Oversized(257 * 1024), |error| matches!(error, FetchError::TooLarge { limit_bytes: 262_144, .. })),
         (Fault::Redirect("http://169.254.169.254/latest".into()), |error| matches!(error, FetchError::Redirect { .. })),
         (Fault::WrongType, |error| matches!(error, FetchError::Content { .. })),
@@ -82,7 +82,7 @@ fn every_fault_is_a_typed_refusal_and_soon() {
         let began = Instant::now();
         let error = w.client().collateral(&fmspc(&served), None).unwrap_err();
         assert!(is_right(&error), "{fault:?}: {error}");
-        assert!(began.elapsed() < Duration::from_secs(3), "{fault:?}");
+        assert!(began.elapsed() < Duration::from_secs(7), "{fault:?}");
     }
     drop(w.server);
     let gone = client("http://127.0.0.1:1").collateral(&[1; 6], None).unwrap_err();

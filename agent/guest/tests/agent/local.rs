@@ -1,12 +1,13 @@
 //! An agent with keys from a file and a CA of its own: no cluster is asked.
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use dstack_testkit::World;
+use dstack_testkit::cluster::free_port;
 use serde_json::{Value, json};
 
 use crate::{ANY_ANSWER, Running};
@@ -39,8 +40,7 @@ impl Local {
     pub fn new(is_tdx: bool) -> Self {
         let mut world = World::new().unwrap();
         let device = if is_tdx { world.tdx("guest") } else { world.nitro("guest") }.unwrap();
-        // Free now; taken by the agent a moment later.
-        let external = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let external = SocketAddr::from(([127, 0, 0, 1], free_port().unwrap()));
         let sys_config = json!({ "vm_config": "{\"cpu_count\":2}", "kms_urls": [], "guest_agent_api": { "anonymous_scopes": SCOPES } });
         let local = Self { world, external, ca_pem: String::new(), sys_config, device };
         local.with_provider()

@@ -3,11 +3,12 @@
 //! The agent keeps running, or fails at once with advice.
 
 use std::io::{Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
+use dstack_testkit::cluster::free_port;
 use serde_json::json;
 
 use crate::local::{Local, exchange};
@@ -56,11 +57,16 @@ fn signals_of_terminals_and_log_rotation_end_nothing() {
 #[test]
 fn a_log_that_nobody_reads_stops_nothing() {
     let local = Local::new(true);
-    let admin = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let admin = SocketAddr::from(([127, 0, 0, 1], free_port().unwrap()));
     let mut command = local.command(&Local::compose(&json!({})));
     // Standard error is a pipe, and this test reads none of it.
     command.env("DSTACK_AGENT__LOG__FILTER", "debug").env("DSTACK_AGENT__ADMIN__LISTEN", admin.to_string());
     let agent = local.wait(Running(Some(command.spawn().unwrap())));
+    let began = Instant::now();
+    while TcpStream::connect(admin).is_err() {
+        assert!(began.elapsed() < ANY_ANSWER, "the admin listener was not bound");
+        std::thread::sleep(Duration::from_millis(20));
+    }
     let dropped = || {
         let mut stream = TcpStream::connect(admin).unwrap();
         let (status, _, page) = exchange(&mut stream, "GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");

@@ -241,6 +241,18 @@ impl Cluster {
         })
     }
 
+    /// Waits until the share holders that answer know equally many apps. A registration returns as soon as `t` nodes have applied it.
+    pub fn wait_for_equal_apps(&self) -> Result<(), ClusterError> {
+        let apps = |node: &Node| {
+            let status: serde_json::Value = serde_json::from_str(&http::get(node.admin, "/status").ok()?.1).ok()?;
+            status.pointer("/state/apps")?.as_u64().filter(|_| status.get("role").is_some_and(|role| role == "holder"))
+        };
+        until("all holders to know the same apps", FORMING, || match Vec::from_iter(self.nodes.iter().filter_map(apps)) {
+            counts if counts.iter().min() == counts.iter().max() => Ok(()),
+            counts => Err(ClusterError::unexpected("the nodes", format!("{counts:?} apps"))),
+        })
+    }
+
     /// Addresses of all nodes for clients, comma separated.
     #[must_use]
     pub fn kms_urls(&self) -> String {

@@ -51,11 +51,15 @@ impl World {
     }
 
     /// Counts the first provider's requests by method from now on. The others give no proofs.
-    fn count_requests(&self) -> impl Fn(&str) -> usize + use<> {
+    ///
+    /// Requests about the `ignored` block do not count, because one that nobody awaited may arrive late.
+    fn count_requests(&self, ignored: Option<[u8; 32]>) -> impl Fn(&str) -> usize + use<> {
         let counts = Arc::<Mutex<BTreeMap<String, usize>>>::default();
         let shared = Arc::clone(&counts);
         self.relays[0].behave(move |request, ask| {
-            *shared.lock().unwrap().entry(request["method"].as_str().unwrap().to_owned()).or_default() += 1;
+            if ignored.is_none_or(|hash| !request.to_string().contains(&hex::encode(hash))) {
+                *shared.lock().unwrap().entry(request["method"].as_str().unwrap().to_owned()).or_default() += 1;
+            }
             (200, ask(&request))
         });
         self.relays[1..].iter().for_each(|relay| relay.withhold_state());
@@ -263,7 +267,7 @@ fn providers_that_all_lie_about_the_state_allow_nothing() {
 #[test]
 fn a_boot_storm_costs_one_proof_for_each_account() {
     let Some(w) = World::allowing("0.6.5") else { return };
-    let requests = w.count_requests();
+    let requests = w.count_requests(None);
     w.says("yes");
     eprintln!("the first guest: {:?}", ["eth_getProof", "eth_getCode", "eth_createAccessList"].map(|method| (method, requests(method))));
 
@@ -273,7 +277,7 @@ fn a_boot_storm_costs_one_proof_for_each_account() {
         w.request("anvil_setBalance", json!([account.to_string(), "0x1"]));
     }
     w.request("evm_mine", json!([]));
-    let view = w.view().ok();
+    let (requests, view) = (w.count_requests(Some(head.hash)), w.view().ok());
     std::thread::scope(|scope| {
         for thread in 0..8u8 {
             let (w, view) = (&w, &view);
@@ -304,7 +308,7 @@ fn an_app_that_reads_without_end_uses_up_only_its_own_requests() {
         _ = w.request("anvil_setNonce", json!([Address::from_word(keccak256(number.to_be_bytes())).to_string(), "0x1"]))
     });
     w.request("evm_mine", json!([]));
-    let requests = w.count_requests();
+    let requests = w.count_requests(None);
     let answers =
         Vec::from_iter((0..10u8).map(|guest| {
             w.answer(|query| (query.info.app_id, query.info.compose_hash) = (hex::encode(greedy), hex::encode([guest + 1; 32])))

@@ -140,6 +140,7 @@ pub(crate) fn permitted(cluster: &Cluster, app: App) -> App {
     command.args(emulated_guests(MachineKind::Tdx));
     command.args(["--class", "disk,env,k256,p256", "--compose-hash", &app.compose_hash]);
     assert_eq!(value(&run(&mut command).unwrap(), "state").unwrap(), "applied");
+    cluster.wait_for_equal_apps().unwrap();
     app
 }
 

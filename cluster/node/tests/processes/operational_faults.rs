@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use dstack_test_cluster::load::await_epoch_after;
+use dstack_test_cluster::load::{await_epoch_after, await_text};
 use dstack_testkit::cluster::process::{outcome, run};
 use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, Hosts, MachineKind, until};
 use dstack_testkit::raw_tls;
@@ -153,8 +153,8 @@ fn peers_are_found_by_name_wherever_they_are_and_missed_where_they_are_not() {
     cluster.node(1).start().unwrap();
     cluster.resume_when_waiting(&[1]).unwrap();
     cluster.wait_ready(FORMING).unwrap();
-    let log = cluster.node(1).log_text();
-    assert!(log.contains("the peer's name has no address") && log.contains("node-3.test"), "{log}");
+    await_text("the peer's name has no address", || cluster.node(1).log_text());
+    await_text("node-3.test", || cluster.node(1).log_text());
 
     // Node 3 comes back at another address. Nobody else is started again.
     let address = cluster.node(3).address;
@@ -281,8 +281,7 @@ fn a_node_that_came_back_by_a_snapshot_survives_being_killed_twice() {
     .unwrap();
     cluster.node(3).start().unwrap();
     cluster.wait_ready(FORMING).unwrap();
-    let log = cluster.node(3).log_text();
-    assert!(log.contains("snapshot installed"), "{log}");
+    await_text("snapshot installed", || cluster.node(3).log_text());
     for _ in 0..2 {
         cluster.node(3).kill();
         cluster.node(3).start().unwrap();

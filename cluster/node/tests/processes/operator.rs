@@ -5,6 +5,7 @@ use std::process::Command;
 use dstack_protocol::rpc::{PATH_STATUS, PATH_STEP_DOWN};
 use dstack_protocol::step_down::StepDown;
 use dstack_protocol::{ClusterId, RefusalCode, Seat, Wire as _};
+use dstack_test_cluster::load::await_text;
 use dstack_testkit::cluster::process::{Process, outcome};
 use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until, value};
 use dstack_threshold::node_key::NodeKey;
@@ -137,11 +138,10 @@ fn an_outage_is_shown(cluster: &mut Cluster) {
     cluster.node(1).pause().unwrap();
     let slow = format!("waiting for a connection to {address}");
     shows(dstack(cluster, "cluster status"), 0, &["SERVES  2 of 3 ready, none may fail", "nothing within 5 s", &slow]);
+    await_text("SERVES", || watch.log_text());
     cluster.node(2).kill();
     shows(dstack(cluster, "cluster status"), 1, &["DOWN  0 of 3 ready", "no node releases keys"]);
     let list = Process::spawn("list", &dstack(cluster, "policy list --pending"), &cluster.dir().join("list.log")).unwrap();
-    for (process, part) in [(&watch, "SERVES"), (&watch, "DOWN"), (&list, "waiting for 2 nodes to agree; ")] {
-        let missing = || ClusterError::Unexpected { from: "dstack".to_owned(), got: process.log_text() };
-        until(part, FORMING, || if process.log_text().contains(part) { Ok(()) } else { Err(missing()) }).unwrap();
-    }
+    await_text("DOWN", || watch.log_text());
+    await_text("waiting for 2 nodes to agree; ", || list.log_text());
 }

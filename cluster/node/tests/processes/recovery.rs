@@ -219,7 +219,7 @@ fn a_new_lineage_moves_a_seat_refuses_old_nodes_repairs_itself_and_is_recovered_
         cluster.node(seat).kill();
         cluster.start_all().unwrap();
         cluster.wait_ready(FORMING).unwrap();
-        assert!(cluster.node(seat).log_text()[logged..].contains("snapshot installed"));
+        wait_for("the snapshot", || cluster.node(seat).log_text()[logged..].contains("snapshot installed"));
     }
 
     // A node that lags for a moment must get no snapshot from here on, which would leave a gap in its audit log.

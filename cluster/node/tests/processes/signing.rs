@@ -109,6 +109,7 @@ async fn say(connection: &ClientConnection, body: Vec<u8>) -> Result<Vec<u8>, (R
 fn a_claim_to_an_apps_key_is_judged_before_anything_is_recorded_and_has_a_rate() {
     let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
     (1..=3).for_each(|seat| until_status(&mut cluster, seat, "roots that sign", signs));
+    until_status(&mut cluster, 1, "the root's certificate", |status| status["state"]["root_certificate"] == true);
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let guest = Workload::boot(&cluster, "web", &app);
     let address = cluster.node(1).address;

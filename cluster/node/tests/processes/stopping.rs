@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use dstack_test_cluster::load::await_text;
 use dstack_testkit::cluster::process::{outcome, run};
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, until};
+use dstack_testkit::cluster::{Cluster, ClusterSpec, ENDING, FORMING, MachineKind, until};
 
 use crate::workload::{Workload, check_values, registered, runtime};
 
@@ -22,16 +23,6 @@ fn ask(cluster: &Cluster, words: &str) -> (i32, String) {
 fn check(cluster: &Cluster, words: &str, code: i32, part: &str) {
     let (got, text) = ask(cluster, words);
     assert!(got == code && text.contains(part), "`{words}` ended with {got}:\n{text}");
-}
-
-#[track_caller]
-fn await_text(part: &str, mut text: impl FnMut() -> String) {
-    let unexpected = |got| ClusterError::Unexpected { from: "node".to_owned(), got };
-    until(part, FORMING, || match text() {
-        got if got.contains(part) => Ok(()),
-        got => Err(unexpected(got)),
-    })
-    .unwrap();
 }
 
 fn status_of(cluster: &mut Cluster, seat: u16, pointer: &str) -> String {

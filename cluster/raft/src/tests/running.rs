@@ -188,8 +188,11 @@ async fn a_learner_becomes_a_voter_only_with_an_admitted_seat() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_hands_over_before_it_shuts_down() {
-    let mut cluster = Cluster::formed(3, EngineKind::Memory).await;
+    let config = crate::RaftConfig { election_min_ms: 3_000, election_max_ms: 4_000, ..Default::default() };
+    let mut cluster = Cluster::start_with(3, EngineKind::Memory, config).await;
+    cluster.node(1).initialize(&(1..=3).map(Seat).collect()).await.unwrap();
     let leader = cluster.leader(&[1, 2, 3]).await;
+    eventually("the published leadership", || cluster.node(leader).watch_leadership().borrow().is_leader.then_some(())).await;
     let term = cluster.node(leader).status().leadership.term;
     let started = std::time::Instant::now();
     cluster.node(leader).shutdown(PATIENCE).await;

@@ -120,8 +120,11 @@ async fn an_old_connection_is_replaced_and_its_requests_finish() {
         let peer = peer.clone();
         async move { peer.post("/slow", "4000", 20 * SECOND).await }
     });
-    tokio::time::sleep(Duration::from_millis(600)).await;
-    text(peer.post("/echo", "x", 5 * SECOND).await.unwrap());
+    // A connection's age begins after its handshake, which may be slow.
+    while server.handle.connections() < 2 && !running.is_finished() {
+        tokio::time::sleep(Duration::from_millis(600)).await;
+        text(peer.post("/echo", "x", 5 * SECOND).await.unwrap());
+    }
     assert_eq!(server.handle.connections(), 2, "the old one is still finishing");
     assert_eq!(text(running.await.unwrap().unwrap()), "waited 4000");
     server.stop().await;

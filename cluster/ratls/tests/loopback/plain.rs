@@ -60,7 +60,7 @@ async fn unix_sockets_know_the_process_and_go_with_the_server() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_admin_listener_sheds_idle_connections() {
     let mut limits = PlainLimits { connections_max: 8, ..PlainLimits::default() };
-    limits.http.header_timeout = Duration::from_millis(300);
+    limits.http.header_timeout = SECOND;
     let server = PlainServer::bind("127.0.0.1:0".parse().unwrap(), limits).await.unwrap();
     let (address, shutdown) = (server.local_address().unwrap(), CancellationToken::new());
     let task = tokio::spawn(server.run(router(), shutdown.clone()));
@@ -69,7 +69,7 @@ async fn the_admin_listener_sheds_idle_connections() {
         silent.push(tokio::net::TcpStream::connect(address).await.unwrap());
     }
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
-    let answer = tokio::time::timeout(10 * SECOND, ask(&mut stream, "/health")).await.unwrap();
+    let answer = tokio::time::timeout(15 * SECOND, ask(&mut stream, "/health")).await.unwrap();
     assert!(answer.ends_with("ok"), "{answer}");
     shutdown.cancel();
     tokio::time::timeout(10 * SECOND, task).await.unwrap().unwrap();

@@ -21,24 +21,24 @@ async fn rotation_drops_nothing_and_new_connections_see_the_new_key() {
 
     // Twenty rotations on both sides while requests run without a pause.
     let stop = CancellationToken::new();
+    let (answered, mut answers) = tokio::sync::watch::channel(());
     let load = tokio::spawn({
         let (kept, stop) = (kept.clone(), stop.clone());
         async move {
-            let mut done = 0u32;
             while !stop.is_cancelled() {
                 text(kept.post("/echo", "x", 5 * SECOND).await.unwrap());
-                done += 1;
+                answered.send_replace(());
             }
-            done
         }
     });
     for _ in 0..20 {
         server.source.rotate(world.node_certificate(3600 * SECOND));
         client_source.rotate(world.node_certificate(3600 * SECOND));
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        answers.mark_unchanged();
+        answers.changed().await.unwrap();
     }
     stop.cancel();
-    assert!(load.await.unwrap() > 20);
+    load.await.unwrap();
     assert_eq!(server.handle.connections(), 1, "it is still the first connection");
 
     // The first certificates have expired. Their connection continues, and new connections use the new ones.

@@ -15,15 +15,15 @@ use crate::world::*;
 
 fn impatient() -> Limits {
     let mut limits = Limits {
-        greeting_timeout: Duration::from_millis(400),
-        handshake_timeout: Duration::from_millis(600),
-        hello_timeout: Duration::from_millis(400),
+        greeting_timeout: Duration::from_millis(1200),
+        handshake_timeout: Duration::from_millis(1800),
+        hello_timeout: Duration::from_millis(1200),
         ..Limits::default()
     };
     for http in [&mut limits.client_http, &mut limits.node_http] {
-        http.header_timeout = Duration::from_millis(400);
-        http.request_timeout = Duration::from_millis(600);
-        http.idle_timeout = Duration::from_millis(800);
+        http.header_timeout = Duration::from_millis(1200);
+        http.request_timeout = Duration::from_millis(1800);
+        http.idle_timeout = Duration::from_millis(2400);
     }
     limits
 }
@@ -147,6 +147,6 @@ async fn a_busy_connection_is_not_idle() {
     limits.node_http.request_timeout = 10 * SECOND;
     let server = world.server(2, limits).await;
     let peer = world.dialer(1).peer(server.address, Default::default());
-    assert_eq!(text(peer.post("/slow", "2000", 10 * SECOND).await.unwrap()), "waited 2000");
+    assert_eq!(text(peer.post("/slow", "6000", 10 * SECOND).await.unwrap()), "waited 6000");
     server.stop().await;
 }

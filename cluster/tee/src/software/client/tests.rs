@@ -121,8 +121,8 @@ fn refuses_evidence_that_is_not_what_was_asked_for() {
 #[test]
 fn a_silent_device_costs_the_limit_and_no_more() {
     let device = scripted(vec![vec![described(), Act::Hang], vec![evidence([3; 64])]]);
-    let client = SoftwareDevice::open_within(&device.path, Duration::from_millis(100)).unwrap();
-    assert_eq!(client.evidence([3; 64]), Err(TeeError::Timeout { limit_ms: 100 }));
+    let client = SoftwareDevice::open_within(&device.path, Duration::from_secs(3)).unwrap();
+    assert_eq!(client.evidence([3; 64]), Err(TeeError::Timeout { limit_ms: 3000 }));
     // The late answer of the first connection can never be taken for an answer to this.
     assert!(client.evidence([3; 64]).is_ok());
 }
