@@ -147,7 +147,7 @@ impl Authority {
     /// Returns the current epochs too, which a denial also names. A denied enclave is retried under the device id that older KMS versions
     /// reported for all enclaves, so that existing registrations stay valid.
     fn ask_once(&self, query: &Query, now: UnixMillis, peer: Option<Peer<'_>>) -> (Option<KeyEpochs>, Result<Allowed, AuthorityError>) {
-        let denials_before = self.leases().denials();
+        let serial = self.leases().next_serial();
         let decide = |query| self.decide(query, peer).unwrap_or_else(|error| (None, Err(error)));
         let (current, gateway) = match (decide(query.clone()), query.by_older_device_id()) {
             (denied @ (_, Err(AuthorityError::Denied { .. })), Some(older)) => match decide(older) {
@@ -160,7 +160,7 @@ impl Authority {
         // The lease starts at the time of the request, so a slow response does not extend it.
         let allowed = gateway.map(|gateway_app_id| Allowed { gateway_app_id, current, until: now.plus_ms(self.lease_ms()) });
         match &allowed {
-            Ok(allowed) => self.leases().put(query.digest(), allowed.clone(), denials_before),
+            Ok(allowed) => self.leases().put(query.digest(), allowed.clone(), serial),
             Err(error) if error.is_temporary() => {}
             Err(_) => self.leases().end(&query.digest()),
         }

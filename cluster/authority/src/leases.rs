@@ -13,36 +13,40 @@ const LEASES_MAX: usize = 8192;
 /// Approvals by the digest of their request.
 #[derive(Default)]
 pub(crate) struct Leases {
-    by_question: FifoMap<[u8; 32], Allowed, LEASES_MAX>,
-    /// The serial number of each request's latest denial. The map is separate, so that denied guests evict no approval.
+    /// Each approval has the serial number of its request.
+    by_question: FifoMap<[u8; 32], (u64, Allowed), LEASES_MAX>,
+    /// The serial number of the latest denial. The map is separate, so that denied guests evict no approval. If they evict a denial, a late
+    /// approval counts for the rest of its lease.
     denied: FifoMap<[u8; 32], u64, LEASES_MAX>,
-    denials: u64,
+    serial: u64,
 }
 
 impl Leases {
-    /// The number of denials so far.
-    pub(crate) fn denials(&self) -> u64 {
-        self.denials
+    /// Numbers a request before it is sent, because answers can arrive in another order.
+    pub(crate) fn next_serial(&mut self) -> u64 {
+        self.serial += 1;
+        self.serial
     }
 
     /// The approval, if its lease is valid. A lease that ends too far in the future is invalid too, because the clock was set back.
     pub(crate) fn get(&self, request_digest: &[u8; 32], now: UnixMillis, lease_ms: u64) -> Option<Allowed> {
-        let allowed = self.by_question.get(request_digest)?;
+        let (_, allowed) = self.by_question.get(request_digest)?;
         (now < allowed.until && allowed.until.0 <= now.0.saturating_add(lease_ms)).then(|| allowed.clone())
     }
 
-    /// Stores an approval, unless an equal request was denied meanwhile. `denials_before` is [`Self::denials`] from before it was sent.
-    pub(crate) fn put(&mut self, request_digest: [u8; 32], allowed: Allowed, denials_before: u64) {
-        if self.denied.get(&request_digest).is_none_or(|denial| *denial <= denials_before) {
-            self.by_question.insert(request_digest, allowed);
+    /// Stores an approval, unless a denial or a later request's approval has overtaken it.
+    pub(crate) fn put(&mut self, request_digest: [u8; 32], allowed: Allowed, serial: u64) {
+        let approved = self.by_question.get(&request_digest).map(|(serial, _)| serial);
+        if approved.max(self.denied.get(&request_digest)) < Some(&serial) {
+            self.by_question.insert(request_digest, (serial, allowed));
         }
     }
 
     /// Ends a lease after a denial.
     pub(crate) fn end(&mut self, request_digest: &[u8; 32]) {
         self.by_question.remove(request_digest);
-        self.denials += 1;
-        self.denied.insert(*request_digest, self.denials);
+        let serial = self.next_serial();
+        self.denied.insert(*request_digest, serial);
     }
 }
 

@@ -138,7 +138,7 @@ const ROOT: Option<[u8; 32]> = Some([0xab; 32]);
 const NOW: UnixMillis = UnixMillis(1_000_000);
 
 #[test]
-fn an_approval_that_a_denial_has_overtaken_gets_no_lease() {
+fn an_approval_that_a_later_answer_has_overtaken_gets_no_lease() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let authority = client(listener.local_addr().unwrap(), Api::BootAuth, Duration::from_secs(10), Duration::from_secs(30));
     std::thread::scope(|scope| {
@@ -157,6 +157,10 @@ fn an_approval_that_a_denial_has_overtaken_gets_no_lease() {
         assert_eq!(authority.leased(&query(), NOW), None);
         ask()(yes()).unwrap();
         assert!(authority.leased(&query(), NOW).is_some(), "a request after the denial counts");
+        let (earlier, later) = (ask(), ask());
+        let newer = later(ok(r#"{"isAllowed":true,"gatewayAppId":"newer","reason":""}"#)).unwrap();
+        earlier(yes()).unwrap();
+        assert_eq!(authority.leased(&query(), NOW), Some(newer));
     });
 }
 
