@@ -53,7 +53,7 @@ impl Order {
 
 fn in_child(test: &str) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--ignored", "--exact", test, "--nocapture"]);
+    command.args(["--include-ignored", "--exact", test, "--nocapture"]);
     command
 }
 
@@ -93,6 +93,19 @@ fn connect_from(source: Ipv4Addr, target: SocketAddr) -> std::io::Result<std::ne
     bind(&socket, &SocketAddr::from((source, 0)))?;
     connect(&socket, &target)?;
     Ok(std::net::TcpStream::from(socket))
+}
+
+/// Runs `test` in a process with one malloc arena, as a node has, unless this is that process. With an arena for each thread, the same
+/// flood takes between 130 and 240 MB, depending on which threads accept its connections.
+#[expect(clippy::disallowed_methods, reason = "how this process knows that it is the child")]
+fn ran_with_one_arena(test: &str) -> bool {
+    if std::env::var("MALLOC_ARENA_MAX").is_ok_and(|count| count == "1") {
+        return false;
+    }
+    let output = in_child(&format!("flood::{test}")).env("MALLOC_ARENA_MAX", "1").output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(String::from_utf8_lossy(&output.stdout).contains(test), "there is no test {test}");
+    true
 }
 
 /// Resident memory of this process, bytes.
@@ -166,6 +179,9 @@ async fn endure(limits: Limits, flood: impl FnOnce(SocketAddr) -> Vec<Order>) ->
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_thousand_attempts_leave_peers_and_administration_served() {
+    if ran_with_one_arena("a_hundred_thousand_attempts_leave_peers_and_administration_served") {
+        return;
+    }
     let limits = Limits { greeting_timeout: 2 * SECOND, ..Limits::default() };
     // 4 × 25,000 attempts = 10⁵, 4 × 5,000 = 20,000 held at once.
     let seen =
@@ -177,12 +193,18 @@ async fn a_hundred_thousand_attempts_leave_peers_and_administration_served() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flood_from_a_peers_own_address_does_not_shut_it_out() {
+    if ran_with_one_arena("a_flood_from_a_peers_own_address_does_not_shut_it_out") {
+        return;
+    }
     endure(Limits::default(), |target| (0..2).map(|_| Order { target, attempts: 6_000, held: 3_000, network: 0, hello: false }).collect())
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flood_of_half_handshakes_is_rate_limited() {
+    if ran_with_one_arena("a_flood_of_half_handshakes_is_rate_limited") {
+        return;
+    }
     let limits = Limits { handshake_timeout: 2 * SECOND, ..Limits::default() };
     endure(limits, |target| (20..22).map(|network| Order { target, attempts: 6_000, held: 3_000, network, hello: true }).collect()).await;
 }
