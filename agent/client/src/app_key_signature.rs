@@ -6,7 +6,7 @@
 
 use dstack_certificates::identity;
 use dstack_protocol::codec::{DecodeError, Reader, Writer};
-use dstack_protocol::rpc::PATH_APP_KEY;
+use dstack_protocol::rpc::{BeaconAnswer, PATH_APP_KEY};
 use dstack_protocol::sign::AppPkClaim;
 use dstack_protocol::{AppId, RefusalCode, Wire};
 use dstack_secret::Locked;
@@ -49,20 +49,30 @@ impl KmsClient {
     /// # Errors
     /// As [`Self::app_key_signature`].
     pub async fn app_key_signature_under(&self, pin: Pin, app_id: &AppId, app_key: &Locked<32>) -> Result<[u8; 65], ClientError> {
-        let first = match self.claim(pin, app_id, app_key).await {
-            // Nodes refuse a false beacon like any invalid claim. The second claim has the beacon of another node.
-            Err(error) if error.refusal().is_some_and(|refusal| refusal.code == RefusalCode::ClaimInvalid) => error,
+        let request_id = self.begin()?;
+        let mut sources = self.nodes().order_for_beacon();
+        let (source, beacon) = self.beacon_from(&sources, self.anonymous(), &request_id).await?;
+        sources.retain(|other| *other != source);
+        let first = match self.claim(pin, app_id, app_key, beacon, &request_id).await {
+            // Nodes refuse a false beacon like any invalid claim.
+            Err(error) if error.refusal().is_some_and(|refusal| refusal.code == RefusalCode::ClaimInvalid) && !sources.is_empty() => error,
             outcome => return outcome,
         };
+        let (_, beacon) = self.beacon_from(&sources, self.anonymous(), &request_id).await?;
         // Either beacon may be the false one, so the error is final only if both are.
-        self.claim(pin, app_id, app_key).await.map_err(|second| if first.retryable() { first } else { second })
+        self.claim(pin, app_id, app_key, beacon, &request_id).await.map_err(|second| if first.retryable() { first } else { second })
     }
 
-    async fn claim(&self, pin: Pin, app_id: &AppId, app_key: &Locked<32>) -> Result<[u8; 65], ClientError> {
-        let request_id = self.begin()?;
+    async fn claim(
+        &self,
+        pin: Pin,
+        app_id: &AppId,
+        app_key: &Locked<32>,
+        beacon: BeaconAnswer,
+        request_id: &str,
+    ) -> Result<[u8; 65], ClientError> {
         let signer = app_key.expose(|bytes| SigningKey::from_slice(bytes)).map_err(|_| ClientError::AppKey)?;
         let app_pk: [u8; 33] = signer.verifying_key().to_sec1_point(true).as_bytes().try_into().map_err(|_| ClientError::AppKey)?;
-        let (beacon_source, beacon) = self.anonymous_beacon(&request_id).await?;
         let mut claim = AppPkClaim {
             generation: pin.generation,
             app_id: *app_id,
@@ -78,8 +88,7 @@ impl KmsClient {
         claim.evidence = self.evidence(claim.report_data(&pin.cluster_id)).await?;
         let digest = claim.object().identity_digest().ok_or(ClientError::AppKey)?;
         let timeout = self.settings().request_timeout;
-        let node_request =
-            NodeRequest { method: Method::POST, path: PATH_APP_KEY, body: claim.encode().into(), request_id: &request_id, timeout };
+        let node_request = NodeRequest { method: Method::POST, path: PATH_APP_KEY, body: claim.encode().into(), request_id, timeout };
         let node_request = &node_request;
         let order = self.nodes().order();
         let outcome = first_answer(&order, self.settings().hedge_after, |index| async move {
@@ -88,11 +97,6 @@ impl KmsClient {
             let is_right = by.is_some_and(|by| pin.id_pub.is_none_or(|pinned| pinned == by));
             if is_right { Ok(signature) } else { Err(self.reject_answer(index, NodeFault::Signature)) }
         });
-        outcome.await.map(|(_, signature)| signature).map_err(|faults| {
-            if faults.iter().any(|(_, fault)| fault.refusal().is_some_and(|refusal| refusal.code == RefusalCode::ClaimInvalid)) {
-                self.nodes().beacon_rejected(beacon_source);
-            }
-            self.failed(faults)
-        })
+        outcome.await.map(|(_, signature)| signature).map_err(|faults| self.failed(faults))
     }
 }

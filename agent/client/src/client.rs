@@ -192,10 +192,6 @@ impl KmsClient {
         fault
     }
 
-    pub(crate) async fn anonymous_beacon(&self, request_id: &str) -> Result<(usize, BeaconAnswer), ClientError> {
-        self.beacon_over(&self.anonymous, request_id).await
-    }
-
     /// Evidence of this guest, made on a blocking thread.
     pub(crate) async fn evidence(&self, report_data: [u8; 64]) -> Result<Vec<u8>, ClientError> {
         let evidence_of = Arc::clone(&self.evidence_of);
@@ -363,6 +359,16 @@ impl KmsClient {
     }
 
     async fn beacon_over(&self, channel: &Channel, request_id: &str) -> Result<(usize, BeaconAnswer), ClientError> {
+        self.beacon_from(&self.nodes.order_for_beacon(), channel, request_id).await
+    }
+
+    /// The first beacon that a node in `order` gives, with that node's index.
+    pub(crate) async fn beacon_from(
+        &self,
+        order: &[usize],
+        channel: &Channel,
+        request_id: &str,
+    ) -> Result<(usize, BeaconAnswer), ClientError> {
         let node_request = NodeRequest {
             method: Method::GET,
             path: PATH_BEACON,
@@ -371,8 +377,7 @@ impl KmsClient {
             timeout: self.settings.request_timeout,
         };
         let node_request = &node_request;
-        let order = self.nodes.order_for_beacon();
-        let outcome = first_answer(&order, self.settings.hedge_after, |index| async move {
+        let outcome = first_answer(order, self.settings.hedge_after, |index| async move {
             let beacon: BeaconAnswer = channel.ask(&self.nodes, index, node_request).await?;
             let (pinned, got) = (self.pin.cluster_id, beacon.cluster_id);
             if got == pinned { Ok(beacon) } else { Err(self.reject_answer(index, NodeFault::WrongCluster { pinned, got })) }

@@ -497,6 +497,13 @@ async fn a_false_beacon_keeps_no_app_from_the_signature_of_its_key() {
     assert_eq!(client.nodes().tallies()[1].faults, 1, "the false beacon was used");
     nodes.iter().for_each(|node| node.set_behaviour(NodeBehaviour::FalseBeacon));
     assert!(!client.app_key_signature(&APP, &key).await.unwrap_err().retryable());
+
+    // One node lags behind the true beacon while the others are busy. The false beacon after that makes nothing final.
+    nodes[0].set_behaviour(NodeBehaviour::RefusesClaims(RefusalCode::ClaimInvalid));
+    nodes[2].set_behaviour(NodeBehaviour::RefusesClaims(RefusalCode::Overloaded));
+    let client = sequential_client(&cluster, &nodes.each_ref());
+    assert!(client.app_key_signature(&APP, &key).await.unwrap_err().retryable());
+    assert_eq!(client.nodes().tallies()[1].asked - client.nodes().tallies()[1].faults, 1, "the false beacon was fetched");
 }
 
 #[tokio::test(flavor = "multi_thread")]

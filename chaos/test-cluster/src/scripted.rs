@@ -64,6 +64,8 @@ pub enum NodeBehaviour {
     /// Answers with this HTTP status and a meaningless body.
     Status(u16),
     Refuses(RefusalCode),
+    /// Refuses the claims to app keys that have the true beacon with this code.
+    RefusesClaims(RefusalCode),
     /// Never answers.
     Silent,
     /// Reports another cluster id.
@@ -72,7 +74,7 @@ pub enum NodeBehaviour {
     ReceiptOfAnother,
     /// Returns a valid receipt from a log that no share holder has.
     ReceiptOfItsOwnLog,
-    /// Returns a beacon that is not in the log.
+    /// Returns a beacon that is not in the log, and signs no app key.
     FalseBeacon,
     /// Returns a beacon that is not in the log, accepts the sessions on it, and refuses their releases.
     OwnBeacon,
@@ -408,6 +410,11 @@ async fn serve_app_key(
     let claim = AppPkClaim::decode(&body).unwrap();
     if (claim.beacon_pos, claim.beacon) != (BEACON_POS, beacon()) {
         return refuse(RefusalCode::ClaimInvalid, "a beacon of this log", "another");
+    }
+    match behaviour {
+        NodeBehaviour::RefusesClaims(code) => return refuse(code, "something else", "this"),
+        NodeBehaviour::FalseBeacon => return refuse(RefusalCode::Overloaded, "something else", "this"),
+        _ => {}
     }
     let material = cluster.material();
     let context = dstack_attest::VerifyContext {
