@@ -113,6 +113,7 @@ fn a_go_that_comes_before_its_entry_waits_for_it() {
             tokio::time::sleep(std::time::Duration::from_millis(150)).await;
             assert_eq!(w.commit(&intent), early);
         };
+        // The commit is polled first, so that it precedes the holder's timeout even after a stall.
         let ((), out) = futures::join!(later, w.holder().go(early));
         assert_eq!(out.unwrap().index, NodeIndex(1));
     });

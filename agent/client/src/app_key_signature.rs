@@ -59,7 +59,7 @@ impl KmsClient {
             outcome => return outcome,
         };
         let (_, beacon) = self.beacon_from(&sources, self.anonymous(), &request_id).await?;
-        // Either beacon may be the false one, so the error is final only if both are.
+        // Either beacon may be the false one, so the result is final only if both refusals are final.
         self.claim(pin, app_id, app_key, beacon, &request_id).await.map_err(|second| if first.retryable() { first } else { second })
     }
 

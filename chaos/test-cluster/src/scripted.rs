@@ -64,7 +64,7 @@ pub enum NodeBehaviour {
     /// Answers with this HTTP status and a meaningless body.
     Status(u16),
     Refuses(RefusalCode),
-    /// Refuses the claims to app keys that have the true beacon with this code.
+    /// Answers valid claims to app keys with this code.
     RefusesClaims(RefusalCode),
     /// Never answers.
     Silent,
