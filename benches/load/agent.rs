@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use dstack_benches::cpu::Usage;
 use dstack_benches::series::{self, Plan, Series};
-use dstack_testkit::cluster::{Agent, AgentSpec};
+use dstack_processes::{Agent, AgentSpec};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;

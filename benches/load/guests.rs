@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use dstack_benches::series::{self, Plan, Series};
+use dstack_processes::FORMING;
 use dstack_protocol::codec::sha256;
 use dstack_prpc::Empty;
 use dstack_prpc::kms::{AppKeyResponse, GetAppKeyRequest, GetMetaResponse};
@@ -13,7 +14,6 @@ use dstack_ratls::prpc_client::{RpcCallError, RpcClient, RpcConnection, RpcTarge
 use dstack_ratls::{CertifiedIdentity, Now};
 use dstack_tee::SharedDevice;
 use dstack_test_cluster::system_now;
-use dstack_testkit::cluster::FORMING;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const LIFETIME: Duration = Duration::from_secs(3600);

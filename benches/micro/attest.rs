@@ -20,8 +20,8 @@ use dstack_attest::{CollateralBundle, TcbPolicy, TdxCollateral, Trace, TrustRoot
 use dstack_benches::clock::CpuTime;
 use dstack_benches::tls_world::{NOW, material, roots};
 use dstack_benches::vectors::{real_document, real_report, real_td};
+use dstack_emulator::{Host, Measured};
 use dstack_ratls::AttestVerifier;
-use dstack_testkit::{Host, Measured};
 
 use crate::measure;
 

@@ -14,7 +14,7 @@ use dstack_benches::clock::CpuTime;
 use dstack_benches::report::short;
 use dstack_benches::tls_world::{NOW, material, roots};
 use dstack_benches::vectors::{RealTd, real_td};
-use dstack_testkit::{Host, Measured};
+use dstack_emulator::{Host, Measured};
 
 use crate::attest::EcdsaP256;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cpu_time::ProcessTime;
-use dstack_testkit::cluster::Cluster;
+use dstack_processes::Cluster;
 
 use crate::cpu::{Usage, Used};
 use crate::stages::{self, Means, Stages};

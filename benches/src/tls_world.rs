@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots};
+use dstack_emulator::{Host, Measured, SoftwareRoots, Validity};
 use dstack_protocol::{ClusterId, Seat, UnixMillis};
 use dstack_ratls::attest_verifier::TrustMaterial;
 use dstack_ratls::client::{ClientConnection, ClientDialer, ClientRequest};
 use dstack_ratls::server::Setup;
 use dstack_ratls::{AttestVerifier, CertificateSource, CertifiedIdentity, HelloIdentity, Limits, Now, Server};
 use dstack_secret::Secret;
-use dstack_testkit::{Host, Measured, SoftwareRoots, Validity};
 use ed25519_dalek::SigningKey;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;

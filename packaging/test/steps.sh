@@ -45,9 +45,9 @@ installed() {
     systemd-analyze security --threshold 35 dstack-guest-agent.service > /dev/null
     man dstack-kms | grep -F -- --accept-share-loss
     man dstack-cluster-status | grep -F -- --json
-    man dstack-agent dstack-util dstack-testkit > /dev/null
+    man dstack-agent dstack-util dstack-emulator > /dev/null
     bash -c '. /usr/share/bash-completion/completions/dstack && complete -p dstack'
-    [ -z "$(dpkg --verify dstack-cli dstack-kms dstack-guest dstack-testkit)" ]
+    [ -z "$(dpkg --verify dstack-cli dstack-kms dstack-guest dstack-emulator)" ]
 
     # The sample configuration names no seat. Status 1 is not followed by a restart.
     ends_with 1 systemctl start dstack-kms
@@ -62,7 +62,7 @@ dev() {
     tar -xzf /mnt/packages/dstack-*.tar.gz --strip-components 1
     mkdir alone && cp bin/dstack alone/
     ends_with 3 alone/dstack dev 2> errors
-    grep -F 'install the package dstack-testkit' errors
+    grep -F 'install the package dstack-emulator' errors
 
     printf 'services:\n  shop:\n    image: my-own-image\n' > compose.yml
     bin/dstack dev --compose compose.yml --dir "it's mine" > exports 2> errors &
@@ -88,9 +88,9 @@ dev() {
 
 plan() {
     echo '127.0.0.1 kms-1 kms-2 kms-3' >> /etc/hosts
-    dstack-testkit init --dir roots
+    dstack-emulator init --dir roots
     mkdir /run/tee
-    systemd-run --unit tee --property StandardOutput=file:/srv/machines dstack-testkit tee --dir /srv/roots \
+    systemd-run --unit tee --property StandardOutput=file:/srv/machines dstack-emulator tee --dir /srv/roots \
         --machine 1=/run/tee/1.sock,platform-key=none --machine 2=/run/tee/2.sock --machine 3=/run/tee/3.sock \
         --machine guest=/run/tee/guest.sock
     await grep -x ready machines
@@ -102,7 +102,7 @@ software_roots = ["roots/tdx-root.der"]
 operators = { k = 1, r = 1, keys = ["$(dstack operator keygen --out operator.key | value public_key)"] }
 [[allowed_node]]
 platform = "tdx"
-measurement = "$(dstack-testkit measure --platform tdx --exe /usr/bin/dstack-kms | value measurement)"
+measurement = "$(dstack-emulator measure --platform tdx --exe /usr/bin/dstack-kms | value measurement)"
 END
     for seat in 1 2 3; do
         identity=$(sed -n "s/^machine=$seat .*identity=//p" machines)
@@ -134,7 +134,7 @@ form() {
 register() {
     dstack policy propose --genesis cluster --key operator.key --yes --name "shop$(date +%s%N)" --platform tdx --boot-only none \
         --app-id "$(value app_id < measured)" --compose-hash "$(value compose_hash < measured)" --class disk,env,k256 \
-        --os-image "$(dstack-testkit measure --platform tdx --compose app-compose.json | value os_image)"
+        --os-image "$(dstack-emulator measure --platform tdx --compose app-compose.json | value os_image)"
 }
 
 confinement() {
@@ -230,7 +230,7 @@ upgrade() {
     get_key /run/dstack.sock | cmp - key
 
     find /var/lib/dstack-kms /var/lib/dstack-agent /etc/dstack-kms/cluster -maxdepth 1 > kept
-    apt-get purge --quiet --yes dstack-kms dstack-guest dstack-testkit > purged
+    apt-get purge --quiet --yes dstack-kms dstack-guest dstack-emulator > purged
     grep -F 'the node still runs' purged
     has dstack-kms MainPID "$node"
     await all_serve

@@ -117,7 +117,7 @@ fn threads() -> usize {
 /// The variable that passes the number of threads to nextest. An argument overrides it.
 const THREADS_VARIABLE: &str = "NEXTEST_TEST_THREADS";
 /// The variable that names the folder in which software TEEs share the digests of executables.
-const DIGESTS_VARIABLE: &str = "DSTACK_TESTKIT_DIGESTS";
+const DIGESTS_VARIABLE: &str = "DSTACK_EMULATOR_DIGESTS";
 /// The package of the test with the enclave.
 const TESTKIT: &str = "dstack-testkit";
 const NODE: &str = "dstack-node";

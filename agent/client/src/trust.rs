@@ -197,11 +197,11 @@ fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, TrustError> {
 #[cfg(test)]
 mod tests {
     use dstack_attest::{AttestError, VerifiedIdentity, VerifyContext, X509Pool, verify};
+    use dstack_emulator::SoftwareRoots;
     use dstack_protocol::governance::{ActionKind, Object};
     use dstack_protocol::{Platform, UnixMillis};
     use dstack_ratls::client::ClientDialer;
     use dstack_test_cluster::{genesis, scripted, system_now};
-    use dstack_testkit::SoftwareRoots;
 
     use super::*;
     use crate::records::tests::{action, proof, signed};

@@ -139,9 +139,9 @@ pub fn stripped_log(json: &str) -> Result<String, AttestError> {
 #[cfg(test)]
 mod tests {
     use dstack_attest::wire::{PcrValue, TpmQuote};
+    use dstack_emulator::{Machine, SoftwareRoots};
     use dstack_tee::software::protocol::HexBytes;
     use dstack_tee::{Boot, Device as _};
-    use dstack_testkit::{Machine, SoftwareRoots};
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context as _, ensure};
 use dstack_benches::series::Plan;
-use dstack_testkit::cluster::{MachineKind, emulated_guests};
+use dstack_processes::{MachineKind, emulated_guests};
 use tokio::runtime::Runtime;
 
 use crate::guests::{Connecting, Guests};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use dstack_benches::series::{self, Plan};
-use dstack_testkit::cluster::{FORMING, Process, free_port, http, process};
+use dstack_processes::{FORMING, Process, free_port, http, process};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Bytes;
 use hyper::client::conn::http2::{SendRequest, handshake};

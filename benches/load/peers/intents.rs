@@ -14,7 +14,9 @@ use dstack_actors::receipt_cache::ReceiptCache;
 use dstack_actors::recorder::Recorder;
 use dstack_benches::series::{self, Plan};
 use dstack_benches::tls_world::{self, NOW};
+use dstack_emulator::{Host, Measured};
 use dstack_ledger::{Effect, KmsMachine};
+use dstack_processes::FORMING;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::release::{Intent, KeyClass};
@@ -31,8 +33,6 @@ use dstack_secret::Secret;
 use dstack_storage::{EngineKind, LogStore, LogWriter, RecordKey, StoreConfig};
 use dstack_test_cluster::cluster::Cluster;
 use dstack_test_cluster::{genesis, messages};
-use dstack_testkit::cluster::FORMING;
-use dstack_testkit::{Host, Measured};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

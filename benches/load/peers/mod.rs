@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use dstack_benches::series::Plan;
-use dstack_testkit::cluster::Binaries;
+use dstack_processes::Binaries;
 use tokio::runtime::Runtime;
 
 use self::build::Build;

@@ -1,4 +1,4 @@
-//! The report on the serial console, which `dstack_testkit::qemu::Report` parses.
+//! The report on the serial console, which `dstack_qemu::Report` parses.
 
 /// Prints `enclave <tag> <line>` for each line of `value`, and once if it is empty.
 pub(crate) fn report(tag: &str, value: &str) {

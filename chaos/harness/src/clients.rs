@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use dstack_client::{KmsClient, Settings};
+use dstack_processes::{Cluster, FORMING, MachineKind};
 use dstack_protocol::codec::sha256;
 use dstack_protocol::command::CommandAnswer;
 use dstack_protocol::governance::{Action, ActionKind, Entry, Object};
@@ -23,7 +24,6 @@ use dstack_ratls::prpc_client::{RpcCallError, RpcClient, RpcTarget, ServerTrust}
 use dstack_rules::{Answer, Call, Event, Key, Receipt};
 use dstack_test_cluster::workload::{Workload, compose_file, key_requests, request};
 use dstack_test_cluster::{cluster, messages, system_now};
-use dstack_testkit::cluster::{Cluster, FORMING, MachineKind};
 use ed25519_dalek::SigningKey;
 use serde::Deserialize;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, ensure};
-use dstack_testkit::cluster::{Process, process};
+use dstack_processes::{Process, process};
 
 /// The folder with all files of the run. It is a private tmpfs, so the load on the machine's disk does not affect the nodes.
 pub(crate) const DIR: &str = "/dev/shm";

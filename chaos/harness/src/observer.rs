@@ -9,12 +9,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use dstack_processes::http;
 use dstack_protocol::codec::{Reader, sha256};
 use dstack_protocol::log::{CosignedTreeHead, RECORD_BYTES, Record};
 use dstack_protocol::{Epoch, NodeIndex, RootTag, Seat, Wire as _};
 use dstack_rules::{Digest, Event, StopCause};
 use dstack_storage::segments::SegmentReader;
-use dstack_testkit::cluster::http;
 use serde::Deserialize;
 
 use crate::recorder::{Recorder, lock};

@@ -9,9 +9,9 @@ use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use dstack_processes::{Binaries, Cluster, ClusterSpec, ENDING, FORMING, MachineKind, Process, SmallDisk};
 use dstack_protocol::{NodeIndex, RootTag, Seat};
 use dstack_rules::{Event, StopCause};
-use dstack_testkit::cluster::{Binaries, Cluster, ClusterSpec, ENDING, FORMING, MachineKind, Process, SmallDisk};
 
 use crate::observer::{Files, Poller, Status};
 use crate::recorder::Recorder;

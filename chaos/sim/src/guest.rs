@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use dstack_actors::combine::Wanted;
 use dstack_audit::{VouchedHead, verify_receipt};
+use dstack_emulator::{Machine, Measured};
 use dstack_protocol::codec::sha256;
 use dstack_protocol::possession::{GuestSignature, Occasion};
 use dstack_protocol::release::{Ask, KeyClass, KeyRequest, Mode, ReleaseRequest};
@@ -18,7 +19,6 @@ use dstack_secret::Secret;
 use dstack_tee::Device as _;
 use dstack_test_cluster::client::{boot, open};
 use dstack_test_cluster::messages::Beacon;
-use dstack_testkit::{Machine, Measured};
 use dstack_threshold::answer::RecipientKey;
 use dstack_threshold::combine::Combiner;
 use dstack_threshold::keys::derive;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifiedIdentity, VerifyContext, verify};
+use dstack_emulator::{Machine, SoftwareRoots};
 use dstack_ledger::ClusterDefinition;
 use dstack_member::ports::NodeVerifier;
 use dstack_protocol::ceremony::AdmitBody;
@@ -11,7 +12,6 @@ use dstack_protocol::codec::sha256;
 use dstack_protocol::genesis::{AllowedNode, Genesis, SeatGrant, collateral_id};
 use dstack_protocol::{Refusal, RefusalCode, Seat, UnixMillis, Wire as _};
 use dstack_test_cluster::genesis;
-use dstack_testkit::{Machine, SoftwareRoots};
 
 use crate::cell::SyncCell;
 use crate::plan::Plan;

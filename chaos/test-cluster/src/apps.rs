@@ -4,13 +4,13 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use dstack_processes::Cluster;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::governance::{Action, ActionKind, Entry, Object};
 use dstack_protocol::policy::{AppPolicy, GpuRules, Rate, TcbRules};
 use dstack_protocol::release::KeyClass;
 use dstack_protocol::rpc::PATH_GOVERNANCE;
 use dstack_protocol::{AppId, Platform, RefusalCode, TcbStatus, Wire as _};
-use dstack_testkit::cluster::Cluster;
 use ed25519_dalek::SigningKey;
 use futures::future::join_all;
 

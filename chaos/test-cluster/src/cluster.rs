@@ -5,6 +5,7 @@ use std::sync::Arc;
 use dstack_actors::ports::{Evidence, VerifyEvidence};
 use dstack_actors::recorder::Author;
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifyContext, verify, verify_legacy};
+use dstack_emulator::{Machine, SoftwareRoots};
 use dstack_ledger::ClusterDefinition;
 use dstack_protocol::binding;
 use dstack_protocol::ceremony::AdmitBody;
@@ -19,7 +20,6 @@ use dstack_protocol::{
 };
 use dstack_secret::Secret;
 use dstack_tee::Device as _;
-use dstack_testkit::{Machine, SoftwareRoots};
 use dstack_threshold::group::{Group as _, Ristretto255};
 use dstack_threshold::node_key::NodeKey;
 use dstack_threshold::prf::{Batch, PrfShare, evaluate};
@@ -173,7 +173,7 @@ impl Cluster {
             platforms: vec![Platform::Tdx],
             compose_hashes: vec![sha256(&[COMPOSE])],
             any_os_image: false,
-            os_images: vec![dstack_testkit::guest_image()],
+            os_images: vec![dstack_emulator::guest_image()],
             tcb_allowed: vec![TcbStatus::UpToDate],
             classes: vec![KeyClass::Disk, KeyClass::K256, KeyClass::Custom],
             paths: vec![PathRule::Prefix("db/".into())],

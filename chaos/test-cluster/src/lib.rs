@@ -10,7 +10,7 @@
 //! - [`members`]: the actors that generate roots and sign.
 //! - [`scripted`]: RA-TLS listeners with scripted answers and no ledger, for tests of clients.
 //!
-//! For a cluster of real processes, see [`dstack_testkit::cluster`]; [`workload`] has its guests, [`apps`] registers many, and [`load`]
+//! For a cluster of real processes, see [`dstack_processes`]; [`workload`] has its guests, [`apps`] registers many, and [`load`]
 //! keeps it busy.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failed step fails the test")]
 

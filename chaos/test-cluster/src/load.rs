@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use dstack_client::{KmsClient, Settings};
-use dstack_testkit::cluster::process::run;
-use dstack_testkit::cluster::{Cluster, ClusterError, FORMING, MachineKind, Node, emulated_guests, until};
+use dstack_processes::process::run;
+use dstack_processes::{Cluster, ClusterError, FORMING, MachineKind, Node, emulated_guests, until};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;

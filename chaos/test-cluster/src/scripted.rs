@@ -19,6 +19,7 @@ use curve25519_dalek::scalar::Scalar;
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots};
 use dstack_audit::{Frontier, leaf_hash, make_receipt};
 use dstack_client::{EvidenceOf, KcvStore, KmsClient, NodeUrl, Pin, Settings, trust};
+use dstack_emulator::{Machine, SoftwareRoots};
 use dstack_protocol::binding::evidence_hash;
 use dstack_protocol::log::{Record, RecordKind, body_hash};
 use dstack_protocol::receipt::Receipt;
@@ -36,7 +37,6 @@ use dstack_ratls::{AttestVerifier, CertificateSource, CertifiedIdentity, ClientP
 use dstack_secret::Secret;
 use dstack_tee::software::protocol::{HexArray, HexBytes};
 use dstack_tee::{Boot, Device};
-use dstack_testkit::{Machine, SoftwareRoots};
 use dstack_threshold::answer::{AnswerContext, seal_partial};
 use dstack_threshold::prf::{Batch, PrfShare, evaluate};
 use p256::ecdsa::signature::Verifier as _;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dstack_client::{EvidenceOf, KmsClient, Pin, ReleasedKeys, Settings, Trust};
+use dstack_processes::{App, Cluster, MachineKind};
 use dstack_protocol::binding::evidence_hash;
 use dstack_protocol::release::{KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::rpc::{BeaconAnswer, MEDIA_TYPE, PATH_BEACON, PATH_RELEASE, ReleaseAnswer, ReleaseAsk};
@@ -16,7 +17,6 @@ use dstack_ratls::{AttestVerifier, CertificateSource, CertifiedIdentity, Now, Pe
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_secret::Secret;
 use dstack_tee::{Boot, Device};
-use dstack_testkit::cluster::{App, Cluster, MachineKind};
 use dstack_threshold::answer::RecipientKey;
 
 /// How long a whole release may take before the client gives up.

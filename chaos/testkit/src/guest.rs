@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, bail, ensure};
-use dstack_testkit::cluster::{Agent, Cluster, ClusterSpec, MachineKind, PLAIN_HOST, free_port};
+use dstack_processes::{Agent, Cluster, ClusterSpec, MachineKind, PLAIN_HOST, free_port};
 use serde_json::Value;
 
-use crate::dev;
+use dstack_dev::dev;
 
 #[derive(clap::Args)]
 pub(crate) struct Suite {

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::cluster::{ClusterError, process};
+use dstack_processes::{ClusterError, process};
 
 /// Makes the OCI layout `folder/sample` with the tag `1`: busybox and curl in two layers, with links and a whiteout.
 pub fn sample(folder: &Path) -> Result<(), ClusterError> {

@@ -4,10 +4,10 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use dstack_anvil::{Anvil, FIRST_KEY, KIT_VARIABLE, Rpc, Safe};
 use dstack_onchain::Address;
-use dstack_testkit::chain::{Anvil, FIRST_KEY, KIT_VARIABLE, Rpc, Safe};
 
-use crate::interrupt::interruptible;
+use dstack_dev::interrupt::interruptible;
 
 #[derive(clap::Args)]
 pub(crate) struct ChainArguments {

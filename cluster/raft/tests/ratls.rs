@@ -8,6 +8,7 @@ use std::{
 };
 
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots};
+use dstack_emulator::{Host, Measured, SoftwareRoots, Validity};
 use dstack_ledger::{Applied, Leaf, Machine};
 use dstack_protocol::{ClusterId, Seat, UnixMillis};
 use dstack_raft::{
@@ -24,7 +25,6 @@ use dstack_ratls::{
 };
 use dstack_secret::Secret;
 use dstack_storage::{EngineKind, LogStore, LogWriter, RecordKey, StoreConfig};
-use dstack_testkit::{Host, Measured, SoftwareRoots, Validity};
 use ed25519_dalek::SigningKey;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;

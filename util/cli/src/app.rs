@@ -45,7 +45,7 @@ supply the keys itself, and read and write the disk.
 --gpus and --gpu-policy write `requirements.gpu_policy` and manifest_version 3, for GPU images of dstack 0.6.
 For a document with a GPU policy, gpu_policy_hash is the value for `dstack policy propose --gpu-policy-hash`.
 
-The emulated Nitro of tests measures its own image: `dstack-testkit measure --platform nitro --compose app-compose.json`.
+The emulated Nitro of tests measures its own image: `dstack-emulator measure --platform nitro --compose app-compose.json`.
 
 Examples: dstack app measure docker-compose.yml --pin pin.json --name shop
           dstack app measure app-compose.json";

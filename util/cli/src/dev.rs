@@ -1,7 +1,7 @@
 //! `dstack dev` and `dstack run`: a throw-away cluster and an enclave, on software TEEs.
 //!
-//! The process becomes `dstack-testkit`, so signals and the exit status need no forwarding.
-//! Never: links the testkit, or looks for it on the search path, where it could be of another version.
+//! The process becomes `dstack-emulator`, so signals and the exit status need no forwarding.
+//! Never: links the emulator, or looks for it on the search path, where it could be of another version.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -11,7 +11,7 @@ use std::process::Command;
 use crate::build::KIT_VARIABLE;
 use crate::failure::{CommandResult, Failure};
 
-const TESTKIT: &str = "dstack-testkit";
+const EMULATOR: &str = "dstack-emulator";
 
 const HELP: &str = "It protects nothing: the TEEs are emulated, and every key can be computed from its files.
 
@@ -50,7 +50,7 @@ Example: dstack run dist --roots roots";
 pub(crate) struct Run {
     /// Output folder of `dstack build --target nitro`.
     dist: PathBuf,
-    /// Folder of the test cluster's software roots, which `dstack-testkit init` made.
+    /// Folder of the test cluster's software roots, which `dstack-emulator init` made.
     #[arg(long, value_name = "DIR")]
     roots: PathBuf,
     /// Folder with QEMU and its vsock device, which `cargo xtask kit` prints.
@@ -58,9 +58,9 @@ pub(crate) struct Run {
     kit: PathBuf,
 }
 
-/// Returns only if the testkit cannot be started.
+/// Returns only if the emulator cannot be started.
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
-    become_testkit(|command| {
+    become_emulator(|command| {
         command.arg("dev");
         for (flag, path) in [("--compose", &arguments.compose), ("--dir", &arguments.dir)] {
             if let Some(path) = path {
@@ -71,15 +71,15 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     })
 }
 
-/// Returns only if the testkit cannot be started.
+/// Returns only if the emulator cannot be started.
 pub(crate) fn run_enclave(arguments: &Run) -> CommandResult {
-    become_testkit(|command| command.args(["run", "--roots"]).arg(&arguments.roots).arg(&arguments.dist).env(KIT_VARIABLE, &arguments.kit))
+    become_emulator(|command| command.args(["run", "--roots"]).arg(&arguments.roots).arg(&arguments.dist).env(KIT_VARIABLE, &arguments.kit))
 }
 
-fn become_testkit(add_arguments: impl FnOnce(&mut Command) -> &mut Command) -> CommandResult {
-    let hint = "install the package dstack-testkit; in the source tree, run `cargo build --workspace --bins`";
+fn become_emulator(add_arguments: impl FnOnce(&mut Command) -> &mut Command) -> CommandResult {
+    let hint = "install the package dstack-emulator; in the source tree, run `cargo build --workspace --bins`";
     let own = std::env::current_exe().map_err(|error| Failure::unable(format!("cannot find this program's folder: {error}"), hint))?;
-    let testkit = own.with_file_name(TESTKIT);
-    let error = add_arguments(&mut Command::new(&testkit)).exec();
-    Err(Failure::unable(format!("cannot start {}: {error}", testkit.display()), hint))
+    let emulator = own.with_file_name(EMULATOR);
+    let error = add_arguments(&mut Command::new(&emulator)).exec();
+    Err(Failure::unable(format!("cannot start {}: {error}", emulator.display()), hint))
 }

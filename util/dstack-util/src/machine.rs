@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn an_emulated_guest_is_one_over_two_openings() {
-        let mut world = dstack_testkit::World::new().unwrap();
+        let mut world = dstack_emulator::World::new().unwrap();
         let text = world.tdx("m").unwrap();
         let log = world.dir().join("events");
         let first = Machine::open(Some(&text), Some(&log)).unwrap();

@@ -58,7 +58,7 @@ pub(super) const PACKAGES: &[Package] = &[
         ],
         completions: &[],
     },
-    Package { name: "dstack-testkit", programs: &["dstack-testkit"], files: &[], completions: &[] },
+    Package { name: "dstack-emulator", programs: &["dstack-emulator"], files: &[], completions: &[] },
 ];
 
 const MANUALS: &str = "usr/share/man/man1";

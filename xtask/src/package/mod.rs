@@ -67,7 +67,7 @@ fn build(shell: &Shell) -> anyhow::Result<PathBuf> {
     eprintln!("package: building in the release profile; the first time takes about 25 minutes on two cores");
     // Not the whole workspace, whose tools would add their features to the dependencies of the node.
     let mut cargo = shell.cargo(&["build", "--locked", "--release", "--bins"]);
-    for name in ["dstack-node", "dstack-cli", "dstack-guest", "dstack-util", "dstack-testkit"] {
+    for name in ["dstack-node", "dstack-cli", "dstack-guest", "dstack-util", "dstack-dev"] {
         cargo.args(["--package", name]);
     }
     shell.run(cargo)?;

@@ -104,6 +104,11 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("vectors", &["attest"]),
     ("init", &[]),
     ("deploy", &["attest", "http", "init"]),
+    // The dev mode is shipped, so it may use no crate of the tests.
+    ("emulator", &["attest", "runtime", "tee"]),
+    ("processes", &["emulator"]),
+    ("qemu", &["deploy", "emulator", "init", "processes", "runtime"]),
+    ("dev", &["attest", "emulator", "processes", "qemu", "runtime", "tee"]),
 ];
 
 /// Crates that depend on no other crate of the workspace.
@@ -112,6 +117,8 @@ const GROUND: &[&str] = &["protocol", "secret"];
 /// Crates that may use anything, and that nothing may use except as dev-dependency.
 const PROOF: &[&str] = &[
     "dstack-testkit",
+    "dstack-fixtures",
+    "dstack-anvil",
     "dstack-test-cluster",
     "dstack-enclave-init",
     "dstack-storage-torment",

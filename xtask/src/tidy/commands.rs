@@ -1,7 +1,7 @@
 //! Check that a test runs every command block of the site.
 //!
 //! Owns: the list of blocks that cannot run. A block counts as run if a test names its page, or its section, in a call of
-//! `dstack_testkit::pages`.
+//! `dstack_fixtures::pages`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -79,7 +79,7 @@ fn page_findings(page: &str, text: &str, followed: &Followed, exempt: &mut Vec<(
         let body: Vec<&str> = lines.by_ref().map(|(_, line)| line.trim()).take_while(|line| *line != "```").collect();
         let fault = if kind == "sh" {
             let is_run = [None, Some(section.to_owned())].into_iter().any(|part| followed.contains(&(page.to_owned(), part)));
-            (!is_run).then(|| "no test runs this block; name its page in a call of `dstack_testkit::pages`".to_owned())
+            (!is_run).then(|| "no test runs this block; name its page in a call of `dstack_fixtures::pages`".to_owned())
         } else if let Some(row) = exempt.iter().position(|row| *row == (page, section, kind)) {
             exempt.remove(row);
             None

@@ -6,12 +6,12 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
+use dstack_fixtures::bad_requests::{BadRequest, bad_requests};
+use dstack_fixtures::raw_http::RawClient;
+use dstack_processes::process::resident_bytes;
 use dstack_prpc::guest::{DstackGuest, Tappd, Worker};
 use dstack_prpc::guest_v1::{DstackGuestV1, WorkerV1};
 use dstack_prpc::host::GuestApi;
-use dstack_testkit::bad_requests::{BadRequest, bad_requests};
-use dstack_testkit::cluster::process::resident_bytes;
-use dstack_testkit::raw_http::RawClient;
 use serde_json::json;
 
 use crate::ANY_ANSWER;

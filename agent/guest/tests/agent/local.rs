@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use dstack_testkit::World;
-use dstack_testkit::cluster::free_port;
+use dstack_emulator::World;
+use dstack_processes::free_port;
 use serde_json::{Value, json};
 
 use crate::{ANY_ANSWER, Running};

@@ -20,9 +20,9 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use dstack_emulator::{SoftwareRoots, World};
 use dstack_protocol::RefusalCode;
 use dstack_test_cluster::scripted::{self, Cluster, Node, NodeBehaviour, PK_PRF};
-use dstack_testkit::{SoftwareRoots, World};
 use serde_json::{Value, json};
 use sha3::Digest as _;
 

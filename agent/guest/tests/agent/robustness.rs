@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use dstack_testkit::cluster::free_port;
+use dstack_processes::free_port;
 use serde_json::json;
 
 use crate::local::{Local, exchange};

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::ensure;
-use dstack_testkit::cluster::{ENDING, http};
+use dstack_processes::{ENDING, http};
 
 use super::injection::{Injection, Target};
 use crate::host::{run, spawn};

@@ -5,10 +5,10 @@ use std::os::unix::net::UnixStream;
 use std::sync::atomic::Ordering;
 
 use anyhow::Context as _;
+use dstack_processes::ENDING;
 use dstack_protocol::Wire as _;
 use dstack_protocol::command::Command;
 use dstack_rules::Event;
-use dstack_testkit::cluster::ENDING;
 
 use super::injection::{Injection, Target};
 use crate::testbed::{Testbed, file};

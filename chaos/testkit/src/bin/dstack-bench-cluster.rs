@@ -8,8 +8,8 @@ use std::io::Read as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
-use dstack_testkit::cluster::process::run;
-use dstack_testkit::cluster::{Cluster, ClusterSpec, MachineKind, value};
+use dstack_processes::process::run;
+use dstack_processes::{Cluster, ClusterSpec, MachineKind, value};
 
 const MACHINES: usize = 64;
 

@@ -4,6 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use dstack_audit::verify_inclusion;
+use dstack_fixtures::pages;
+use dstack_processes::process::{outcome, run};
+use dstack_processes::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, Node, until, value};
 use dstack_protocol::audit::{AuditPage, AuditProof};
 use dstack_protocol::codec::sha256;
 use dstack_protocol::governance::{Action, ActionKind, Approval, Entry, Object};
@@ -13,9 +16,6 @@ use dstack_protocol::rpc::{PATH_AUDIT_PROOF, PATH_AUDIT_RECORDS, PATH_AUDIT_SIGN
 use dstack_protocol::{RefusalCode, Wire as _};
 use dstack_ratls::client::ClientConnection;
 use dstack_secret::Secret;
-use dstack_testkit::cluster::process::{outcome, run};
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, Node, until, value};
-use dstack_testkit::pages;
 use dstack_threshold::node_key::NodeKey;
 use serde_json::Value;
 use tokio::runtime::Runtime;

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use dstack_emulator::guest_image;
+use dstack_fixtures::auth_simple::{AuthSimple, Epochs, Lists};
+use dstack_processes::process::run;
+use dstack_processes::{Agent, AgentSpec, App, Cluster, ClusterSpec, MachineKind, value};
 use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::{ClusterId, RefusalCode};
-use dstack_testkit::auth_simple::{AuthSimple, Epochs, Lists};
-use dstack_testkit::cluster::process::run;
-use dstack_testkit::cluster::{Agent, AgentSpec, App, Cluster, ClusterSpec, MachineKind, value};
-use dstack_testkit::guest_image;
 use serde_json::{Value, json};
 
 use crate::dstack::{Guests, csr, soon};

@@ -4,6 +4,8 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
+use dstack_fixtures::raw_tls;
+use dstack_processes::{Cluster, ClusterSpec, MachineKind};
 use dstack_protocol::release::{KeyClass, Mode, ReleaseRequest};
 use dstack_protocol::rpc::{
     PATH_ACTION, PATH_BEACON, PATH_GENESIS_ATTESTATION, PATH_GOVERNANCE, PATH_PEER_ASK, PATH_PEER_GO, PATH_PEER_PARTIAL, PATH_PEER_PROPOSE,
@@ -11,8 +13,6 @@ use dstack_protocol::rpc::{
 };
 use dstack_protocol::{AppId, ClusterId, Generation, RefusalCode, Wire as _};
 use dstack_ratls::certificate::CertifiedIdentity;
-use dstack_testkit::cluster::{Cluster, ClusterSpec, MachineKind};
-use dstack_testkit::raw_tls;
 
 use crate::releases::{audit_verifies, intents};
 use crate::workload::{Session, Workload, check_values, get, key_request, post, refusal, registered, runtime};

@@ -4,15 +4,15 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use dstack_anvil::{Anvil, CHAIN_ID, Contracts, FIRST_KEY, HOSTS, Relay, Safe, kit};
+use dstack_emulator::guest_image;
 use dstack_onchain::functions::encode;
 use dstack_onchain::transaction::{Call, safe_batch};
 use dstack_onchain::witness::{FOLDER, Witness};
+use dstack_processes::process::outcome;
+use dstack_processes::{Binaries, Cluster, ClusterSpec, ENDING, FORMING, MachineKind, value};
 use dstack_protocol::codec::Reader;
 use dstack_protocol::{RefusalCode, Wire as _};
-use dstack_testkit::chain::{Anvil, CHAIN_ID, Contracts, FIRST_KEY, HOSTS, Relay, Safe, kit};
-use dstack_testkit::cluster::process::outcome;
-use dstack_testkit::cluster::{Binaries, Cluster, ClusterSpec, ENDING, FORMING, MachineKind, value};
-use dstack_testkit::guest_image;
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 

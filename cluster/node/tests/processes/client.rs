@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dstack_client::{ClientError, KmsClient, NodeFault, Settings};
+use dstack_processes::process::run;
+use dstack_processes::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, free_port, until};
 use dstack_protocol::RefusalCode;
 use dstack_ratls::{PeerError, PeerVerifyError};
-use dstack_testkit::cluster::process::run;
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, free_port, until};
 
 use crate::genesis::modified_binary;
 use crate::releases::audit_verifies;

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use dstack_attest::CollateralBundle;
+use dstack_emulator::pccs::{Fault, Pccs};
+use dstack_emulator::tdx::{CollateralSpec, bundle_json};
+use dstack_emulator::{SoftwareRoots, Validity};
+use dstack_processes::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until};
 use dstack_protocol::rpc::PATH_ACTIVITY;
 use dstack_protocol::{RefusalCode, UnixMillis};
 use dstack_ratls::CertifiedIdentity;
 use dstack_runtime::clock::{Clock as _, SystemClock};
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until};
-use dstack_testkit::pccs::{Fault, Pccs};
-use dstack_testkit::tdx::{CollateralSpec, bundle_json};
-use dstack_testkit::{SoftwareRoots, Validity};
 
 use crate::dstack::soon;
 use crate::releases::audit_verifies;

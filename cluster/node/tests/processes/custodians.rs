@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
+use dstack_processes::process::{outcome, run};
+use dstack_processes::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until, value};
 use dstack_protocol::ceremony::Message;
 use dstack_protocol::recovery::{EXPORT_FILE, Landmark};
 use dstack_protocol::rpc::PATH_CUSTODIAN;
 use dstack_protocol::state::State;
 use dstack_protocol::{RefusalCode, Wire as _};
-use dstack_testkit::cluster::process::{outcome, run};
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until, value};
 
 use crate::recovery::refuses;
 use crate::releases::audit_verifies;

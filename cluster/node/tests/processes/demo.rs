@@ -5,16 +5,14 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use dstack_testkit::cluster::{Binaries, ClusterError, ENDING, Process, process, until, value};
+use dstack_processes::{Binaries, ClusterError, ENDING, Process, process, until, value};
 
 #[test]
 fn the_demo_ends_clean_when_interrupted() {
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
     let scratch = tempfile::tempdir().unwrap();
-    let mut command = Command::new(Binaries::find().unwrap().path("dstack-testkit").unwrap());
+    let mut command = Command::new(Binaries::find().unwrap().path("dstack-emulator").unwrap());
     command.args(["demo", "--keep", "--examples"]).arg(&examples).env("TMPDIR", scratch.path());
-    let kit = std::env::var_os("DSTACK_ENCLAVE_KIT");
-    command.args(kit.iter().flat_map(|kit| ["--kit".as_ref(), kit.as_os_str()]));
     let mut demo = Process::spawn("demo", &command, &scratch.path().join("demo.log")).unwrap();
     let told = until("the demo to be ready", Duration::from_secs(300), || {
         demo.check_running()?;
@@ -29,7 +27,6 @@ fn the_demo_ends_clean_when_interrupted() {
     for part in ["the same keys as before", "COMPOSE_NOT_ALLOWED", "got", "to do:"] {
         assert!(told.contains(part), "{part} is missing in:\n{told}");
     }
-    assert_eq!(told.contains("enclave image "), kit.is_some(), "{told}");
     assert_eq!(value(&told, "KMS_URLS").unwrap().split(',').filter(|url| url.starts_with("https://127.0.0.2:")).count(), 3);
     let socket = value(&told, "AGENT_SOCK").unwrap();
     assert!(std::fs::metadata(&socket).unwrap().file_type().is_socket());
@@ -42,7 +39,7 @@ fn the_demo_ends_clean_when_interrupted() {
 
     // What a person types next.
     let printed = ["KMS", "APP_ID", "AGENT_SOCK"].map(|name| (name, value(&told, name).unwrap()));
-    dstack_testkit::pages::follow("dstack-compat.md", "By hand", tempfile::tempdir().unwrap().path(), &printed);
+    dstack_fixtures::pages::follow("dstack-compat.md", "By hand", tempfile::tempdir().unwrap().path(), &printed);
 
     let certified = |names: &[&str]| {
         let body = serde_json::json!({ "subject": "web", "alt_names": names, "usage_server_auth": true }).to_string();

@@ -7,12 +7,12 @@ use dstack_attest::wire::{CONFIRM, CertificateConfig, CertificateRequest};
 use dstack_attest::x509ext::CertificateEvidence;
 use dstack_certificates::identity::recover;
 use dstack_certificates::{PublicKey, pem, temp_ca::temp_ca};
+use dstack_processes::process::run;
+use dstack_processes::{App, Cluster, ClusterSpec, FORMING, MachineKind, emulated_guests, value};
 use dstack_protocol::env::combiner;
 use dstack_protocol::limits::SERVER_ASKS_MAX;
 use dstack_protocol::sign::SignObject;
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, UnixMillis, binding};
-use dstack_testkit::cluster::process::run;
-use dstack_testkit::cluster::{App, Cluster, ClusterSpec, FORMING, MachineKind, emulated_guests, value};
 use serde_json::{Value, json};
 
 use crate::workload::{Workload, compose_file};

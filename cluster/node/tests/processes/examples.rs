@@ -3,9 +3,9 @@
 use std::process::Command;
 
 use aws_lc_rs::hmac;
+use dstack_processes::process::run;
+use dstack_processes::{Cluster, ClusterSpec, MachineKind};
 use dstack_protocol::release::KeyClass;
-use dstack_testkit::cluster::process::run;
-use dstack_testkit::cluster::{Cluster, ClusterSpec, MachineKind};
 
 use crate::workload::{Workload, registered, runtime};
 

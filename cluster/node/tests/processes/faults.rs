@@ -1,7 +1,7 @@
 //! Tests of stopped nodes and wrong clocks.
 
+use dstack_processes::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, until};
 use dstack_protocol::RefusalCode;
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, until};
 
 use crate::releases::audit_verifies;
 use crate::workload::{Workload, check_values, key_requests, registered, runtime};

@@ -6,10 +6,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use dstack_fixtures::raw_tls::stalled_posts;
+use dstack_processes::process::resident_bytes;
+use dstack_processes::{Cluster, ClusterSpec, FORMING, MachineKind, until};
 use dstack_protocol::rpc::PATH_GOVERNANCE;
-use dstack_testkit::cluster::process::resident_bytes;
-use dstack_testkit::cluster::{Cluster, ClusterSpec, FORMING, MachineKind, until};
-use dstack_testkit::raw_tls::stalled_posts;
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::workload::{Workload, check_values, key_requests, registered, runtime};

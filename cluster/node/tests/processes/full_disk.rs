@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use dstack_client::KmsClient;
+use dstack_processes::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, SmallDisk, until};
 use dstack_protocol::{AppId, RefusalCode};
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, SmallDisk, until};
 
 use crate::releases::audit_verifies;
 use crate::workload::{Workload, check_values, key_requests, registered, runtime};

@@ -3,12 +3,12 @@
 use std::process::Command;
 
 use dstack_client::{KmsClient, Pin};
+use dstack_fixtures::pages;
+use dstack_processes::process::{outcome, run};
+use dstack_processes::{Agent, AgentSpec, App, Cluster, ClusterSpec, ENDING, FORMING, MachineKind};
 use dstack_protocol::release::WANTS_CURRENT;
 use dstack_protocol::{Generation, RefusalCode};
 use dstack_test_cluster::load::{Load, await_all, await_epoch_after};
-use dstack_testkit::cluster::process::{outcome, run};
-use dstack_testkit::cluster::{Agent, AgentSpec, App, Cluster, ClusterSpec, ENDING, FORMING, MachineKind};
-use dstack_testkit::pages;
 use serde_json::{Value, json};
 
 use crate::dstack::{Guests, csr, permitted, soon, spec};
@@ -145,7 +145,7 @@ fn the_runbook_replaces_the_roots_while_guests_of_dstack_keep_their_older_keys()
     // A running guest gets its older signing key, but none of the keys that are for the boot alone.
     let mut boot_only = cluster.policy("propose").unwrap();
     boot_only.args(["--app-id", &app.app_id, "--name", "web", "--platform", "tdx", "--allow-legacy", "--compose-hash", &app.compose_hash]);
-    cluster.apply(boot_only.args(["--class", "disk,env,k256,p256", "--os-image", &hex::encode(dstack_testkit::guest_image())])).unwrap();
+    cluster.apply(boot_only.args(["--class", "disk,env,k256,p256", "--os-image", &hex::encode(dstack_emulator::guest_image())])).unwrap();
     let running = soon("the new policy", || {
         Some(guests.asked(&mut cluster, 2, "GetAppKey", Some(&earlier), &certificate)).filter(|keys| *keys != old).ok_or_else(String::new)
     });

@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use dstack_processes::process::{outcome, run};
+use dstack_processes::{Binaries, Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, emulated_guests, until};
 use dstack_protocol::RefusalCode;
-use dstack_testkit::cluster::process::{outcome, run};
-use dstack_testkit::cluster::{Binaries, Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, emulated_guests, until};
 use serde_json::Value;
 
 use crate::releases::audit_verifies;

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, Process, until};
+use dstack_processes::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, Process, until};
 
 use crate::releases::audit_verifies;
 
@@ -28,7 +28,7 @@ fn an_instance_keeps_its_seat_on_another_host_unless_that_host_fills_one() {
 fn restart_on(cluster: &mut Cluster, seat: u16, host: &str) -> Process {
     let name = format!("on-{host}");
     let machine = format!("{host}={},platform=gcp-tdx,instance=node-{seat}", cluster.device.socket(&name).display());
-    let mut command = Command::new(cluster.binaries.path("dstack-testkit").unwrap());
+    let mut command = Command::new(cluster.binaries.path("dstack-emulator").unwrap());
     command.args(["tee", "--machine", &machine, "--dir"]).arg(cluster.dir().join("roots"));
     let process = Process::spawn(&name, &command, &cluster.dir().join(format!("{name}.log"))).unwrap();
     until("the host to serve", FORMING, || logged(process.log_text(), "ready\n")).unwrap();

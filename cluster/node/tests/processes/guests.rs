@@ -1,13 +1,13 @@
 //! Attacks on an app's keys by the guest's host and by one of its containers.
 
+use dstack_emulator::eventlog::RuntimeEvent;
+use dstack_emulator::{Machine, Measured, SoftwareRoots, guest_image};
+use dstack_processes::process::run;
+use dstack_processes::{Agent, AgentSpec, App, Cluster, MachineKind, value};
 use dstack_protocol::release::KeyClass;
 use dstack_protocol::{ClusterId, RefusalCode};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_tee::Device as _;
-use dstack_testkit::cluster::process::run;
-use dstack_testkit::cluster::{Agent, AgentSpec, App, Cluster, MachineKind, value};
-use dstack_testkit::eventlog::RuntimeEvent;
-use dstack_testkit::{Machine, Measured, SoftwareRoots, guest_image};
 use serde_json::{Value, json};
 
 use crate::dstack::{Guests, permitted, soon, spec};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use dstack_processes::{Cluster, ClusterError, ClusterSpec, Device, FORMING, Machine, MachineKind, until};
 use dstack_protocol::RefusalCode;
 use dstack_protocol::rpc::PATH_GENESIS_ATTESTATION;
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, Device, FORMING, Machine, MachineKind, until};
 
 use crate::releases::audit_verifies;
 use crate::workload::{Workload, check_values, get, refusal, registered, runtime};

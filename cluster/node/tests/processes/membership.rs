@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use dstack_client::Settings;
+use dstack_processes::process::outcome;
+use dstack_processes::{Cluster, ClusterError, ClusterSpec, MachineKind, SETTLING, until};
 use dstack_protocol::RefusalCode;
 use dstack_test_cluster::load::Load;
-use dstack_testkit::cluster::process::outcome;
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, MachineKind, SETTLING, until};
 use serde_json::{Value, json};
 
 use crate::releases::audited;

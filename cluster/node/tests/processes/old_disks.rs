@@ -1,8 +1,8 @@
 //! Sealed nodes whose host restores a disk from before a revocation (ADR 0056).
 
 use dstack_client::Settings;
+use dstack_processes::{Cluster, ClusterSpec, FORMING, MachineKind};
 use dstack_protocol::RefusalCode;
-use dstack_testkit::cluster::{Cluster, ClusterSpec, FORMING, MachineKind};
 
 use crate::membership::{ask_alone, await_status};
 use crate::releases::audited;

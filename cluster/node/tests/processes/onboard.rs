@@ -3,10 +3,10 @@
 use std::process::Command;
 
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifyContext, verify};
+use dstack_processes::process::run;
+use dstack_processes::{Cluster, ClusterSpec, FORMING};
 use dstack_protocol::{TcbStatus, binding};
 use dstack_runtime::clock::{Clock as _, SystemClock};
-use dstack_testkit::cluster::process::run;
-use dstack_testkit::cluster::{Cluster, ClusterSpec, FORMING};
 use serde_json::{Value, json};
 
 use crate::dstack::{logged_port, soon};

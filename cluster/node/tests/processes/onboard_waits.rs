@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use dstack_testkit::cluster::{Cluster, FORMING};
-use dstack_testkit::raw_http::{Answer, RawClient};
-use dstack_testkit::raw_tls::socket;
+use dstack_fixtures::raw_http::{Answer, RawClient};
+use dstack_fixtures::raw_tls::socket;
+use dstack_processes::{Cluster, FORMING};
 use serde_json::{Value, json};
 
 use crate::dstack::{logged_port, soon};

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use dstack_fixtures::raw_tls;
+use dstack_processes::process::{outcome, run};
+use dstack_processes::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, Hosts, MachineKind, until};
 use dstack_test_cluster::load::{await_epoch_after, await_text};
-use dstack_testkit::cluster::process::{outcome, run};
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, Hosts, MachineKind, until};
-use dstack_testkit::raw_tls;
 
 use crate::faults::libfaketime;
 use crate::releases::{audit_verifies, audited};
@@ -182,7 +182,7 @@ fn a_leader_that_nobody_reaches_hands_over_and_says_why() {
 
     // Node 3 listens where nobody looks for it, and the others give it time to be elected.
     let address = cluster.node(3).address;
-    let elsewhere = dstack_testkit::cluster::free_port().unwrap();
+    let elsewhere = dstack_processes::free_port().unwrap();
     cluster.node(3).reconfigure(&format!("listen = \"{address}\""), &format!("listen = \"127.0.0.1:{elsewhere}\"")).unwrap();
     for seat in [1, 2] {
         cluster.node(seat).reconfigure("[node]\n", "[node]\nelection_min_ms = 8000\nelection_max_ms = 10000\n").unwrap();

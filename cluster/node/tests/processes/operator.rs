@@ -2,12 +2,12 @@
 
 use std::process::Command;
 
+use dstack_processes::process::{Process, outcome};
+use dstack_processes::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until, value};
 use dstack_protocol::rpc::{PATH_STATUS, PATH_STEP_DOWN};
 use dstack_protocol::step_down::StepDown;
 use dstack_protocol::{ClusterId, RefusalCode, Seat, Wire as _};
 use dstack_test_cluster::load::await_text;
-use dstack_testkit::cluster::process::{Process, outcome};
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until, value};
 use dstack_threshold::node_key::NodeKey;
 use serde_json::Value;
 

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use dstack_processes::{Cluster, ClusterSpec, FORMING, until};
 use dstack_protocol::Wire as _;
 use dstack_protocol::command::Command;
-use dstack_testkit::cluster::{Cluster, ClusterSpec, FORMING, until};
 
 use crate::memory::exporting_node;
 use crate::rogue::{Rogue, unexpected};

@@ -4,18 +4,16 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
+use dstack_emulator::tdx::{CollateralSpec, bundle_json};
+use dstack_emulator::{SoftwareRoots, Validity};
+use dstack_processes::process::{outcome, run};
+use dstack_processes::{Agent, AgentSpec, Cluster, ClusterError, ClusterSpec, Custodian, FORMING, MachineKind, free_port, until, value};
 use dstack_protocol::ceremony::{DealBody, Message};
 use dstack_protocol::codec::Reader;
 use dstack_protocol::recovery::RecoveryFile;
 use dstack_protocol::{ClusterId, RefusalCode, UnixMillis, Wire as _};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_secret::Secret;
-use dstack_testkit::cluster::process::{outcome, run};
-use dstack_testkit::cluster::{
-    Agent, AgentSpec, Cluster, ClusterError, ClusterSpec, Custodian, FORMING, MachineKind, free_port, until, value,
-};
-use dstack_testkit::tdx::{CollateralSpec, bundle_json};
-use dstack_testkit::{SoftwareRoots, Validity};
 use dstack_threshold::custodian_key::CustodianKey;
 
 use crate::releases::audit_verifies;

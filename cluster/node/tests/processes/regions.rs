@@ -1,8 +1,8 @@
 //! Test of the leader's placement. `cargo xtask bench load regions` measures it over delayed links.
 
+use dstack_processes::process::run;
+use dstack_processes::{Cluster, ClusterError, ClusterSpec, FORMING, until};
 use dstack_test_cluster::load::{Load, await_all};
-use dstack_testkit::cluster::process::run;
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, until};
 
 #[test]
 fn the_leader_moves_to_the_region_that_gets_the_requests() {

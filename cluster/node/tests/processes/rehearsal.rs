@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use dstack_testkit::cluster::process::run;
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, free_port, value};
+use dstack_processes::process::run;
+use dstack_processes::{Cluster, ClusterError, ClusterSpec, FORMING, free_port, value};
 
 #[test]
 fn a_rehearsal_recovers_other_roots_with_the_same_custodians() {

@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
+use dstack_processes::process::{outcome, run};
+use dstack_processes::{Cluster, ClusterSpec, ENDING, FORMING, MachineKind, until};
 use dstack_protocol::RefusalCode;
-use dstack_testkit::cluster::process::{outcome, run};
-use dstack_testkit::cluster::{Cluster, ClusterSpec, ENDING, FORMING, MachineKind, until};
 
 use crate::workload::{Workload, check_values, compose_file, registered, runtime};
 
@@ -167,7 +167,7 @@ pub(crate) fn audited(cluster: &mut Cluster, seat: u16) -> serde_json::Value {
         let is_whole = report["size"].as_u64() >= applied;
         is_whole
             .then_some(report)
-            .ok_or_else(|| dstack_testkit::cluster::ClusterError::Unexpected { from: "the log".into(), got: "behind the state".into() })
+            .ok_or_else(|| dstack_processes::ClusterError::Unexpected { from: "the log".into(), got: "behind the state".into() })
     });
     verified.unwrap()
 }

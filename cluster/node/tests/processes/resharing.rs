@@ -5,13 +5,13 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use dstack_processes::process::run;
+use dstack_processes::{Cluster, ClusterSpec, MachineKind, Process};
 use dstack_protocol::Wire as _;
 use dstack_protocol::ceremony::{Message, MessageKind};
 use dstack_protocol::log::{RECORD_BYTES, Record};
 use dstack_storage::segments::SegmentReader;
 use dstack_test_cluster::load::{Load, NewLines, await_epoch_after, await_pairs, refresh};
-use dstack_testkit::cluster::process::run;
-use dstack_testkit::cluster::{Cluster, ClusterSpec, MachineKind, Process};
 use serde_json::json;
 
 use crate::dstack::{Guests, csr, permitted, soon};

@@ -3,8 +3,8 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use dstack_testkit::cluster::{AGE_RECIPIENT, Cluster, ClusterSpec, ENDING, FORMING, MachineKind};
-use dstack_testkit::pages;
+use dstack_fixtures::pages;
+use dstack_processes::{AGE_RECIPIENT, Cluster, ClusterSpec, ENDING, FORMING, MachineKind};
 
 use crate::workload::{Workload, check_values, registered, runtime};
 

@@ -5,10 +5,10 @@ use std::process::{Command, Stdio};
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifyContext, certificate_of_pem, verify};
 use dstack_certificates::PublicKey;
 use dstack_certificates::read::Certificate;
+use dstack_processes::{Cluster, ClusterSpec, FORMING, MachineKind, Node, PLAIN_HOST, http};
 use dstack_protocol::binding;
 use dstack_protocol::genesis::CaAlgorithm;
 use dstack_test_cluster::system_now;
-use dstack_testkit::cluster::{Cluster, ClusterSpec, FORMING, MachineKind, Node, PLAIN_HOST, http};
 
 use crate::dstack::soon;
 

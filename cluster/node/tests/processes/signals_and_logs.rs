@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use dstack_testkit::cluster::{Cluster, ClusterSpec, http};
+use dstack_processes::{Cluster, ClusterSpec, http};
 
 /// For whatever a node does by itself.
 const PATIENCE: Duration = Duration::from_secs(60);

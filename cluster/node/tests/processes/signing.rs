@@ -1,13 +1,13 @@
 //! Tests of threshold signatures: the root CA certificate, pairwise setup, and apps' key claims.
 
 use dstack_certificates::identity::{recover, verify};
+use dstack_processes::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until};
 use dstack_protocol::release::KeyClass;
 use dstack_protocol::rpc::PATH_APP_KEY;
 use dstack_protocol::sign::AppPkClaim;
 use dstack_protocol::{AppId, ClusterId, Generation, RefusalCode, Wire as _};
 use dstack_ratls::client::ClientConnection;
 use dstack_secret::{Locked, Secret};
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until};
 use k256::ecdsa::signature::hazmat::PrehashSigner as _;
 use k256::ecdsa::{Signature, SigningKey};
 use serde_json::{Value, json};

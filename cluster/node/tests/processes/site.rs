@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use dstack_attest::CollateralBundle;
+use dstack_emulator::pccs::Pccs;
+use dstack_emulator::{Host, Measured, SoftwareRoots};
+use dstack_fixtures::pages;
+use dstack_processes::{Binaries, Cluster, ClusterSpec, process};
 use dstack_runtime::clock::{Clock as _, SystemClock};
-use dstack_testkit::cluster::{Binaries, Cluster, ClusterSpec, process};
-use dstack_testkit::pccs::Pccs;
-use dstack_testkit::{Host, Measured, SoftwareRoots, pages};
 
 #[test]
 fn a_first_try_takes_one_command() {
@@ -39,7 +40,7 @@ fn an_operator_does_every_task_in_a_cluster_made_by_hand() {
 
 #[test]
 fn an_empty_chain_gets_a_governed_app() {
-    let Some(_turn) = dstack_testkit::chain::kit().and_then(|_| turn()) else { return };
+    let Some(_turn) = dstack_anvil::kit().and_then(|_| turn()) else { return };
     pages::follow_pages(&["test-cluster.md", "governance.md"], tempfile::tempdir().unwrap().path(), &[]);
 }
 

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use dstack_processes::process::{outcome, run};
+use dstack_processes::{Cluster, ClusterSpec, ENDING, FORMING, MachineKind, until};
 use dstack_test_cluster::load::await_text;
-use dstack_testkit::cluster::process::{outcome, run};
-use dstack_testkit::cluster::{Cluster, ClusterSpec, ENDING, FORMING, MachineKind, until};
 
 use crate::workload::{Workload, check_values, registered, runtime};
 

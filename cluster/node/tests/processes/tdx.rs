@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use dstack_attest::wire::{EventVersion, RuntimeEvent};
-use dstack_testkit::cluster::{Agent, AgentSpec, App, Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until};
-use dstack_testkit::tsm::{Mounted, SoftwareTd, mount};
-use dstack_testkit::{Measured, SoftwareRoots};
+use dstack_emulator::tsm::{Mounted, SoftwareTd, mount};
+use dstack_emulator::{Measured, SoftwareRoots};
+use dstack_processes::{Agent, AgentSpec, App, Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until};
 
 use crate::releases::audit_verifies;
 use crate::workload::{Workload, check_values, compose_file, registered, runtime};

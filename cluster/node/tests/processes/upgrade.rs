@@ -4,11 +4,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use dstack_fixtures::pages;
+use dstack_processes::process::{outcome, run};
+use dstack_processes::{Binaries, Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, measure_executable, until};
 use dstack_protocol::upgrade::Format;
 use dstack_test_cluster::load::{Load, await_all, await_epoch_after, refresh};
-use dstack_testkit::cluster::process::{outcome, run};
-use dstack_testkit::cluster::{Binaries, Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, measure_executable, until};
-use dstack_testkit::pages;
 use serde_json::Value;
 
 use crate::membership::await_status;

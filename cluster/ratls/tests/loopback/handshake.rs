@@ -1,10 +1,10 @@
 //! Acceptance and refusal of handshakes.
 
+use dstack_emulator::tdx::{CollateralSpec, bundle_json};
+use dstack_emulator::{Host, Measured};
 use dstack_protocol::binding;
 use dstack_ratls::attest_verifier::TrustMaterial;
 use dstack_ratls::{ALPN_NODE, CERTIFICATE_BYTES_MAX, PeerError, PeerVerifyError};
-use dstack_testkit::tdx::{CollateralSpec, bundle_json};
-use dstack_testkit::{Host, Measured};
 use rustls::version::{TLS12, TLS13};
 
 use crate::raw::{self, RawCertificate, serve_once, verdict_on};

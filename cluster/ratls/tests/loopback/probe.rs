@@ -1,10 +1,10 @@
 //! Retrieval of a server's certificates.
 
 use dstack_attest::x509ext::CertificateClaims;
+use dstack_emulator::Measured;
 use dstack_protocol::binding;
 use dstack_ratls::PeerError;
 use dstack_ratls::probe::server_certificates;
-use dstack_testkit::Measured;
 use rustls::version::{TLS12, TLS13};
 use std::time::Duration;
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::Extension;
 use axum::routing::get;
+use dstack_fixtures::raw_tls;
 use dstack_ratls::Limits;
 use dstack_ratls::certificate_key::CertificateKey;
 use dstack_ratls::dstack_server::{DstackPeer, DstackServer, DstackSetup, ServerChain};
 use dstack_ratls::proxy_protocol::Balancers;
-use dstack_testkit::raw_tls;
 use tokio_util::sync::CancellationToken;
 
 use crate::world::*;

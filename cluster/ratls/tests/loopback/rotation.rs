@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dstack_emulator::{Host, Measured};
 use dstack_ratls::certificate_source::Issue;
 use dstack_ratls::{CertifiedIdentity, PeerError};
-use dstack_testkit::{Host, Measured};
 use tokio_util::sync::CancellationToken;
 
 use crate::world::*;

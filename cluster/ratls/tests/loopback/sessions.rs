@@ -1,10 +1,10 @@
 //! Session certificates of clients (threshold.md §2.2).
 
+use dstack_emulator::Measured;
 use dstack_protocol::ClusterId;
 use dstack_ratls::certificate::SessionBinding;
 use dstack_ratls::client::ClientDialer;
 use dstack_ratls::{CertificateSource, CertifiedIdentity, PeerError};
-use dstack_testkit::Measured;
 
 use crate::world::*;
 

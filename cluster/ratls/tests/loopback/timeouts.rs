@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use dstack_emulator::Measured;
 use dstack_protocol::binding;
 use dstack_ratls::{ALPN_NODE, Limits};
-use dstack_testkit::Measured;
 use rustls::version::TLS13;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

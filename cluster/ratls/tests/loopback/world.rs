@@ -9,6 +9,7 @@ use axum::extract::Extension;
 use axum::routing::{get, post};
 use axum::{Router, body::Bytes};
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots};
+use dstack_emulator::{Host, Measured, SoftwareRoots, Validity};
 use dstack_protocol::{ClusterId, Seat, UnixMillis};
 use dstack_ratls::attest_verifier::{Beacons, TrustMaterial};
 use dstack_ratls::client::{ClientDialer, ClientRequest};
@@ -18,7 +19,6 @@ use dstack_ratls::{
     AttestVerifier, CertificateSource, CertifiedIdentity, ClientPeer, HelloIdentity, Limits, NodePeer, Now, PeerVerifier, Server,
 };
 use dstack_secret::Secret;
-use dstack_testkit::{Host, Measured, SoftwareRoots, Validity};
 use ed25519_dalek::SigningKey;
 use hyper::Method;
 use tokio_util::sync::CancellationToken;

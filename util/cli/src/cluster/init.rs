@@ -265,9 +265,9 @@ fn agreed<'c>(
 #[cfg(test)]
 mod tests {
     use dstack_attest::{CollateralBundle, TrustRoots};
+    use dstack_emulator::{Host, Machine, Measured, SoftwareRoots};
     use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, SeatGrant, collateral_id};
     use dstack_tee::Device as _;
-    use dstack_testkit::{Host, Machine, Measured, SoftwareRoots};
 
     use dstack_threshold::group::{Edwards25519, Group, Ristretto255, Secp256k1};
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use clap::Parser as _;
 use dstack_attest::{TcbPolicy, TrustRoots};
+use dstack_emulator::{Host, Machine, Measured, SoftwareRoots};
 use dstack_ledger::commands::ceremony::opening;
 use dstack_ledger::{ClusterDefinition, KmsMachine, Machine as _, custodian, recovery};
 use dstack_protocol::binding::{self, JoinBinding};
@@ -21,7 +22,6 @@ use dstack_tee::Device as _;
 use dstack_test_cluster::driver::Driver;
 use dstack_test_cluster::genesis::{self, node_key, operators};
 use dstack_test_cluster::{custodians, messages, system_now};
-use dstack_testkit::{Host, Machine, Measured, SoftwareRoots};
 use ed25519_dalek::Signer as _;
 
 use super::memory;

@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn matches_the_verified_identity_except_the_device_id() {
-        let mut world = dstack_testkit::World::new().unwrap();
+        let mut world = dstack_emulator::World::new().unwrap();
         let device = world.tdx("m").unwrap();
         let machine = Machine::open(Some(&device), Some(&world.dir().join("events"))).unwrap();
         for (name, payload) in

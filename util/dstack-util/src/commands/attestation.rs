@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn a_file_of_evidence_is_described_and_turned_to_json() {
-        let mut world = dstack_testkit::World::new().unwrap();
+        let mut world = dstack_emulator::World::new().unwrap();
         let text = world.tdx("m").unwrap();
         let log = world.dir().join("events");
         let machine = Machine::open(Some(&text), Some(&log)).unwrap();

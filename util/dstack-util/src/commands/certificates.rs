@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn certificates_carry_evidence_bound_to_their_keys() {
-        let mut world = dstack_testkit::World::new().unwrap();
+        let mut world = dstack_emulator::World::new().unwrap();
         let device = world.tdx("m").unwrap();
         let machine = Machine::open(Some(&device), None).unwrap();
         let path = |name: &str| world.dir().join(name);

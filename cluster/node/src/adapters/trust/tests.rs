@@ -2,12 +2,12 @@
 
 use dstack_actors::ports::Later;
 use dstack_attest::TcbAcceptance;
+use dstack_emulator::tdx::{CollateralSpec, bundle_json};
+use dstack_emulator::{Host, Machine, Measured, SoftwareRoots, Validity};
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::{Platform, Wire as _, binding};
 use dstack_tee::Device as _;
-use dstack_testkit::tdx::{CollateralSpec, bundle_json};
-use dstack_testkit::{Host, Machine, Measured, SoftwareRoots, Validity};
 use tempfile::TempDir;
 
 use super::*;

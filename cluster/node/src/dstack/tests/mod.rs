@@ -9,10 +9,10 @@ mod world;
 use std::io::Write as _;
 
 use dstack_certificates::identity::recover;
+use dstack_fixtures::raw_tls;
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::sign::SignObject;
 use dstack_protocol::{AppId, UnixMillis};
-use dstack_testkit::raw_tls;
 use serde_json::{Value, json};
 
 use dstack_test_cluster::cluster::{APP, Cluster};

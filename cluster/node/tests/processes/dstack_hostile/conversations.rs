@@ -9,7 +9,7 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 
 use dstack_attest::x509ext::wrap;
-use dstack_testkit::raw_tls::{ClientIdentity, is_timeout, socket};
+use dstack_fixtures::raw_tls::{ClientIdentity, is_timeout, socket};
 use rustls::pki_types::CertificateDer;
 use rustls::sign::{Signer, SigningKey};
 use rustls::version::{TLS12, TLS13};
@@ -43,7 +43,7 @@ fn honest(target: &Target, after: &str) {
         let mut stream = connect(target.address, &[version], None).unwrap_or_else(|error| panic!("after {after}: {error}"));
         let (stream, request) = (&mut stream, get("/health"));
         stream.write_all(&request).and_then(|()| stream.flush()).unwrap();
-        let answer = dstack_testkit::raw_http::Answer::read(stream).unwrap().unwrap();
+        let answer = dstack_fixtures::raw_http::Answer::read(stream).unwrap().unwrap();
         assert_eq!((answer.status, answer.body.as_slice()), (200, b"OK".as_slice()), "after {after}");
     }
 }
@@ -245,7 +245,7 @@ fn status(target: &Target, version: &'static SupportedProtocolVersion, shown: Op
     };
     // TLS 1.3: the client learns of a refusal by its first read.
     let _ = stream.write_all(&get("/prpc/GetMeta")).and_then(|()| stream.flush());
-    match dstack_testkit::raw_http::Answer::read(&mut stream) {
+    match dstack_fixtures::raw_http::Answer::read(&mut stream) {
         Ok(answer) => answer.map(|answer| answer.status),
         Err(error) => {
             assert!(!is_timeout(&error), "the node hangs");
@@ -363,7 +363,7 @@ fn after_the_handshake(target: &Target) {
         }
     }
     let _ = stream.write_all(&get("/health")).and_then(|()| stream.flush());
-    let answer = dstack_testkit::raw_http::Answer::read(&mut stream);
+    let answer = dstack_fixtures::raw_http::Answer::read(&mut stream);
     let hangs = matches!(&answer, Err(error) if is_timeout(error));
     assert!(!hangs, "new keys: the node hangs");
     honest(target, "new keys");

@@ -2,7 +2,7 @@
 //!
 //! Owns: reading one that a library made, its bytes and records. Source: RFC 8446 §4.1.2, §5.1.
 
-use dstack_testkit::raw_tls::client;
+use dstack_fixtures::raw_tls::client;
 use rustls::SupportedProtocolVersion;
 
 /// Handshake record.

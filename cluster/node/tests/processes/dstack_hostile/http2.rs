@@ -7,13 +7,13 @@ use std::io::Write as _;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dstack_protocol::rpc::PATH_STATUS;
-use dstack_testkit::http2::{
+use dstack_fixtures::http2::{
     ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, ENHANCE_YOUR_CALM, Frame, GOAWAY, HEADERS, PADDED, PING, PREFACE, PRIORITIZED,
     PRIORITY, PUSH_PROMISE, REFUSED_STREAM, RST_STREAM, SETTINGS, WINDOW_UPDATE, field, frame, get, head, integer, kept_field,
     request_block, settings,
 };
-use dstack_testkit::raw_tls::{self, Stream, is_timeout};
+use dstack_fixtures::raw_tls::{self, Stream, is_timeout};
+use dstack_protocol::rpc::PATH_STATUS;
 use rustls::version::TLS13;
 
 use super::{Target, resident, unharmed};

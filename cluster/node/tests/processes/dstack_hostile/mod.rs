@@ -13,11 +13,11 @@ use std::io::Result;
 use std::net::SocketAddr;
 
 use dstack_attest::x509ext::wrap;
+use dstack_fixtures::raw_http::{Answer, RawClient};
+use dstack_fixtures::raw_tls::{self, ClientIdentity, Stream};
+use dstack_processes::process::resident_bytes;
+use dstack_processes::{Cluster, ClusterSpec, MachineKind, until};
 use dstack_protocol::binding;
-use dstack_testkit::cluster::process::resident_bytes;
-use dstack_testkit::cluster::{Cluster, ClusterSpec, MachineKind, until};
-use dstack_testkit::raw_http::{Answer, RawClient};
-use dstack_testkit::raw_tls::{self, ClientIdentity, Stream};
 use rcgen::{CustomExtension, KeyPair, PublicKeyData as _};
 use rustls::SupportedProtocolVersion;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -41,11 +41,11 @@ impl Target {
         let guest = Workload::boot(&cluster, "web", &app);
         let address = cluster.dstack_urls()[0].trim_start_matches("https://").parse().unwrap();
         // Its chain is issued by the roots, which were born a moment ago.
-        let served = until("the dstack listener", dstack_testkit::cluster::FORMING, || {
+        let served = until("the dstack listener", dstack_processes::FORMING, || {
             let answer = RawClient::new(|| connect(address, BOTH, None)).ask(&get("/prpc/GetMeta"));
             match answer {
                 Ok(Answer { status: 200, .. }) => Ok(()),
-                other => Err(dstack_testkit::cluster::ClusterError::Unexpected { from: "GetMeta".to_owned(), got: format!("{other:?}") }),
+                other => Err(dstack_processes::ClusterError::Unexpected { from: "GetMeta".to_owned(), got: format!("{other:?}") }),
             }
         });
         served.unwrap();

@@ -7,11 +7,11 @@ use std::net::{SocketAddr, TcpStream};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use dstack_fixtures::bad_requests::{BadRequest, bad_requests};
+use dstack_fixtures::raw_http::{Answer, RawClient};
+use dstack_fixtures::raw_tls::{is_timeout, socket};
+use dstack_processes::{Cluster, ClusterSpec};
 use dstack_prpc::kms::{Admin, Onboard};
-use dstack_testkit::bad_requests::{BadRequest, bad_requests};
-use dstack_testkit::cluster::{Cluster, ClusterSpec};
-use dstack_testkit::raw_http::{Answer, RawClient};
-use dstack_testkit::raw_tls::{is_timeout, socket};
 use serde_json::{Value, json};
 
 use super::{resident, unharmed};

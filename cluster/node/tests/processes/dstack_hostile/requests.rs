@@ -2,10 +2,10 @@
 
 use std::io::{Read as _, Write as _};
 
+use dstack_fixtures::bad_requests::bad_requests;
+use dstack_fixtures::raw_http::{Answer, RawClient};
+use dstack_fixtures::raw_tls::is_timeout;
 use dstack_prpc::kms::Kms;
-use dstack_testkit::bad_requests::bad_requests;
-use dstack_testkit::raw_http::{Answer, RawClient};
-use dstack_testkit::raw_tls::is_timeout;
 
 use super::{BOTH, Target, connect, get};
 

@@ -5,8 +5,8 @@ mod collector;
 mod promtool;
 mod traces;
 
-use dstack_testkit::cluster::process::run;
-use dstack_testkit::cluster::{App, Cluster, ClusterSpec, MachineKind, emulated_guests};
+use dstack_processes::process::run;
+use dstack_processes::{App, Cluster, ClusterSpec, MachineKind, emulated_guests};
 
 use crate::dstack::{Guests, soon, spec};
 use crate::workload::{Workload, compose_file, runtime};

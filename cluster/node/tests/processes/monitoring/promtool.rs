@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use dstack_testkit::pages::follow_page;
+use dstack_fixtures::pages::follow_page;
 use serde_json::{Value, json};
 
 use super::World;
@@ -143,7 +143,7 @@ pub(super) fn accepts_live_metrics_and_the_page(world: &mut World) {
     fs::write(&file, &text).unwrap();
     succeeds(Command::new(&promtool).args(["check", "metrics"]).stdin(File::open(&file).unwrap()));
     // Rules and panels rest on the list, so it must have every metric and label that a node serves.
-    let list = dstack_testkit::pages::read("metrics.md");
+    let list = dstack_fixtures::pages::read("metrics.md");
     for sample in text.lines().filter(|line| line.starts_with("kms_")) {
         let (series, rest) = sample.split_at(sample.find(['{', ' ']).unwrap());
         let names = ["", "_bucket", "_sum", "_count"].iter().filter_map(|end| series.strip_suffix(end));

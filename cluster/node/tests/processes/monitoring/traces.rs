@@ -5,10 +5,10 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use dstack_processes::process::Process;
+use dstack_processes::{Agent, AgentSpec};
 use dstack_protocol::rpc::{MEDIA_TYPE, PATH_PEER_GO, PATH_PEER_PARTIAL, PATH_PEER_UNPROVEN, PATH_RELEASE};
 use dstack_ratls::client::{ClientConnection, ClientRequest};
-use dstack_testkit::cluster::process::Process;
-use dstack_testkit::cluster::{Agent, AgentSpec};
 
 use super::World;
 use super::collector::{Collector, Span};

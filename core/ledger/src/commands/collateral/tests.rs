@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dstack_attest::{CollateralBundle, TrustRoots, X509Pool};
+use dstack_emulator::tdx::{CollateralSpec, bundle_json};
+use dstack_emulator::{SoftwareRoots, Validity};
 use dstack_protocol::collateral::Pin;
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::genesis::{Genesis, collateral_id};
@@ -13,8 +15,6 @@ use dstack_protocol::state::IntentRow;
 use dstack_protocol::upgrade::Format;
 use dstack_protocol::{AppId, Generation, NodeIndex, RefusalCode, UnixMillis, Wire};
 use dstack_secret::Secret;
-use dstack_testkit::tdx::{CollateralSpec, bundle_json};
-use dstack_testkit::{SoftwareRoots, Validity};
 
 use crate::{ClusterDefinition, Effect, KmsMachine, Machine};
 
@@ -251,7 +251,7 @@ fn the_dates_remembered_are_bounded_and_the_latest() {
         let dated = (0..9).flat_map(|step| levels.clone().map(move |level| (step, level))).map(|(step, level)| {
             let day = 1 + (index * 9 + step) % 28;
             let month = 1 + (index * 9 + step) / 28;
-            dstack_testkit::tdx::TcbLevel { date: format!("2025-{month:02}-{day:02}T00:00:00Z"), ..level }
+            dstack_emulator::tdx::TcbLevel { date: format!("2025-{month:02}-{day:02}T00:00:00Z"), ..level }
         });
         let validity = Validity { from_s: NOW_S - 10 * DAY_S + index, until_s: NOW_S + DAY_S };
         let spec = CollateralSpec { evaluation: 18, levels: dated.collect(), ..CollateralSpec::new(validity) };

@@ -2,14 +2,14 @@
 
 use dstack_attest::{CollateralBundle, TrustRoots};
 use dstack_audit::LogVerifier;
+use dstack_emulator::tdx::{CollateralSpec, bundle_json};
+use dstack_emulator::{SoftwareRoots, Validity};
 use dstack_protocol::custodians::Custodians;
 use dstack_protocol::genesis::{Genesis, collateral_id};
 use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::recovery::{Export, Recover, RecoveryFile};
 use dstack_protocol::upgrade::Format;
 use dstack_test_cluster::custodians::key as custodian_key;
-use dstack_testkit::tdx::{CollateralSpec, bundle_json};
-use dstack_testkit::{SoftwareRoots, Validity};
 
 use super::roster::Life;
 use super::*;

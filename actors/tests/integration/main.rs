@@ -1,0 +1,15 @@
+//! Tests of the actors, on the in-process cluster.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+
+mod attacks;
+mod authority;
+mod capacity;
+mod ceremony;
+mod holder;
+mod legacy;
+mod recorder;
+mod recovery;
+mod release;
+mod signing;
+mod signing_faults;
+mod switch;

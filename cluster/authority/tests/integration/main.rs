@@ -1,0 +1,6 @@
+//! Tests of the external authorities: a webhook, and contracts on a chain.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+
+mod boot_info;
+mod chain;
+mod webhook;
