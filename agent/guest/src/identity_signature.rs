@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dstack_client::KmsClient;
-use dstack_protocol::AppId;
+use dstack_protocol::{AppId, RefusalCode};
 use tokio_util::sync::CancellationToken;
 
 use crate::guest::Guest;
 use crate::keys::AppKeys;
 
-/// First and longest pause between tries: the cluster signs within seconds where it can, and a cluster without identity may get one.
+/// First and longest pause between tries: the cluster signs within seconds where it can.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
 
 /// Timeout of the attempt before the agent listens.
@@ -49,6 +49,9 @@ pub async fn fetch(guest: Arc<Guest>, shutdown: CancellationToken) {
                 let _ = guest.keys.k256_signature.set(signature.to_vec());
                 tracing::info!("app key signed by the cluster's identity");
                 return;
+            }
+            Err(error) if error.refusal().is_some_and(|refusal| refusal.code == RefusalCode::RootNotPlanned) => {
+                return tracing::info!("the cluster has no identity key, so the app key stays unsigned");
             }
             Err(error) => {
                 tracing::warn!(code = error.code(), reason = %error, wait_ms = pause.as_millis(), "no signature over the app key yet")

@@ -42,6 +42,7 @@ impl PublicKey {
                 if key.is_weak() { Err(bad) } else { Ok(Self::Ed25519(bytes)) }
             }
             CaAlgorithm::P256 => Self::p256("root ca", bytes),
+            CaAlgorithm::None => Err(CertificateError::BadKey { what: "root ca", algorithm: "a cluster without a CA" }),
         }
     }
 

@@ -11,7 +11,7 @@ use crate::limits::{
     ADDRESS_BYTES_MAX, CHAIN_SETTINGS_BYTES_MAX, GENESIS_BYTES_MAX, MEASUREMENT_BYTES_MAX, MEASUREMENTS_MAX, NODES_MAX, OPERATORS_MAX,
     PLATFORM_IDENTITY_BYTES_MAX,
 };
-use crate::wire_layout;
+use crate::{Refusal, RefusalCode, wire_layout};
 
 /// Signature algorithm of the cluster root CA; permanent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,9 +21,11 @@ pub enum CaAlgorithm {
     Ed25519 = 1,
     /// Threshold ECDSA over P-256.
     P256 = 2,
+    /// The cluster signs nothing: it has neither root `ca` nor root `id`, and only derives keys.
+    None = 3,
 }
 
-enum_bytes!(CaAlgorithm as "ca_alg", else "unknown algorithm"; Ed25519, P256);
+enum_bytes!(CaAlgorithm as "ca_alg", else "unknown algorithm"; Ed25519, P256, None);
 
 /// Source of policy decisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,6 +143,26 @@ impl Genesis {
     #[must_use]
     pub fn has_roots(&self) -> bool {
         self.n >= 3
+    }
+
+    /// The roots of each generation, in a cluster that [has roots](Self::has_roots).
+    #[must_use]
+    pub fn roots(&self) -> &'static [RootTag] {
+        match self.ca_algorithm {
+            CaAlgorithm::Ed25519 | CaAlgorithm::P256 => &RootTag::ALL,
+            CaAlgorithm::None => &[RootTag::Prf],
+        }
+    }
+
+    /// Checks that the cluster is to have `root`, so that a request for it may wait for the key generation.
+    ///
+    /// # Errors
+    /// [`RefusalCode::RootNotPlanned`].
+    pub fn require_root(&self, root: RootTag) -> Result<(), Refusal> {
+        if self.roots().contains(&root) {
+            return Ok(());
+        }
+        Err(Refusal::new(RefusalCode::RootNotPlanned, format!("a cluster with root `{}`", root.name()), "one with root `prf` alone"))
     }
 
     /// Number of signatures that a cosigned tree head needs: `⌊(N+f)/2⌋+1` of `N` signers.

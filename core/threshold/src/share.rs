@@ -108,6 +108,7 @@ impl RootShare {
             }
             (RootTag::Ca, CaAlgorithm::Ed25519) => SigningShare::of(id, sharing, share).map(CaShare::Ed25519).map(Self::Ca),
             (RootTag::Ca, CaAlgorithm::P256) => SigningShare::of(id, sharing, share).map(CaShare::P256).map(Self::Ca),
+            (RootTag::Ca, CaAlgorithm::None) => None,
             (RootTag::Id, _) => SigningShare::of(id, sharing, share).map(Self::Id),
         };
         found.ok_or(NotAShare { root, index: id.index })
@@ -155,6 +156,7 @@ pub fn group_name(root: RootTag, ca: CaAlgorithm) -> &'static str {
         (RootTag::Prf, _) => Ristretto255::NAME,
         (RootTag::Ca, CaAlgorithm::Ed25519) => Edwards25519::NAME,
         (RootTag::Ca, CaAlgorithm::P256) => NistP256::NAME,
+        (RootTag::Ca, CaAlgorithm::None) => "no group",
         (RootTag::Id, _) => Secp256k1::NAME,
     }
 }
@@ -166,6 +168,7 @@ pub fn is_public_key(root: RootTag, ca: CaAlgorithm, bytes: &[u8]) -> bool {
         (RootTag::Prf, _) => Ristretto255::decode(bytes).is_some(),
         (RootTag::Ca, CaAlgorithm::Ed25519) => Edwards25519::decode(bytes).is_some(),
         (RootTag::Ca, CaAlgorithm::P256) => NistP256::decode(bytes).is_some(),
+        (RootTag::Ca, CaAlgorithm::None) => false,
         (RootTag::Id, _) => Secp256k1::decode(bytes).is_some(),
     }
 }

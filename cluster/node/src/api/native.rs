@@ -187,7 +187,7 @@ async fn release(State(services): State<Arc<Services>>, Extension(peer): Extensi
         let app_id = identity.app_id().map(tracing::field::display);
         trace_span!("node.release", otel.kind = "server", app_id, request_id, outcome = Empty, otel.status_code = Empty)
     });
-    dstack_traces::continue_trace(&span, &headers);
+    crate::features::continue_trace(&span, &headers);
     let answer = released(&services, peer, &request_id, &body).instrument(span.clone()).await;
     crate::metrics::conclude(span, &answer);
     services.activity.note(identity.as_deref(), answer.as_ref().err());
@@ -229,6 +229,7 @@ async fn activity(State(services): State<Arc<Services>>, Extension(peer): Extens
 /// by each signer. A stored signature is free; a new one is rate-limited by source and, after verification, by app.
 async fn app_key(State(services): State<Arc<Services>>, Extension(peer): Extension<ClientPeer>, body: Bytes) -> Answer {
     services.member.serving()?;
+    services.member.definition.genesis().require_root(RootTag::Id)?;
     let claim = AppPkClaim::decode(&body)?;
     let object = claim.object();
     if let Some(row) = read(&*services.member.log, |state| state.signed(&object).cloned())? {
@@ -244,6 +245,7 @@ async fn app_key(State(services): State<Arc<Services>>, Extension(peer): Extensi
 /// The root CA certificate from the log. The leader has it signed; no request triggers that.
 async fn root_ca(State(services): State<Arc<Services>>, Path(arguments): Path<Vec<String>>) -> Answer {
     services.member.serving()?;
+    services.member.definition.genesis().require_root(RootTag::Ca)?;
     let object = SignObject::RootCa { generation: generation_in(arguments.first())? };
     let row = read(&*services.member.log, |state| state.signed(&object).cloned())?;
     let missing = || Refusal::new(RefusalCode::RootMissing, "the certificate of root `ca`", "it is not signed yet").retry_after(2000);
@@ -266,6 +268,7 @@ async fn genesis_attestation(State(services): State<Arc<Services>>, Path(argumen
     let (root, generation) = (arguments.first().map_or(RootTag::Prf.name(), String::as_str), generation_in(arguments.get(1))?);
     let named = RootTag::ALL.into_iter().find(|tag| tag.name() == root);
     let root = named.ok_or_else(|| Refusal::new(RefusalCode::UnknownMethod, "root `prf`, `ca` or `id`", root))?;
+    services.member.definition.genesis().require_root(root)?;
     if read(&*services.member.log, |state| state.is_destroyed(generation))? {
         return Err(Refusal::new(RefusalCode::GenerationRetired, "a generation that is not destroyed", generation.to_string()).into());
     }

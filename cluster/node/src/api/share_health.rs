@@ -8,8 +8,8 @@ use dstack_actors::ports::read;
 use dstack_ledger::commands::epochs;
 use dstack_ledger::health::{self, Alarm, participant_name};
 use dstack_ledger::view;
+use dstack_protocol::NodeIndex;
 use dstack_protocol::state::State;
-use dstack_protocol::{NodeIndex, RootTag};
 use serde_json::{Value, json};
 
 use crate::services::Services;
@@ -37,7 +37,7 @@ pub(super) fn role(services: &Services) -> &'static str {
     let (holds, votes) = (attendance.holding.contains(&member.seat), member.raft.status().voting == dstack_raft::Voting::Votes);
     if actors.is_leaving.load(Ordering::Relaxed) {
         "stopping"
-    } else if holds && votes && RootTag::ALL.into_iter().all(is_current) {
+    } else if holds && votes && member.definition.genesis().roots().iter().copied().all(is_current) {
         "holder"
     } else if holds || attendance.awaiting_share.contains(&member.seat) {
         "joining"

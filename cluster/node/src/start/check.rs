@@ -6,13 +6,15 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use dstack_ledger::ClusterDefinition;
+use dstack_protocol::genesis::Authority;
 use dstack_protocol::recovery::RecoveryFile;
-use dstack_protocol::{Refusal, Seat, UnixMillis, Wire as _};
+use dstack_protocol::{Refusal, RootTag, Seat, UnixMillis, Wire as _};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_runtime::telemetry::eprint_line;
 
 use crate::adapters::trust::{self, Trust};
 use crate::config::Config;
+use crate::features::Feature;
 
 /// Opens every file as a start would. A missing device is only a warning, so that a configuration can be checked on another machine.
 pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
@@ -32,7 +34,7 @@ pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
     if config.data_dir.exists() {
         std::fs::read_dir(&config.data_dir).with_context(|| format!("node.data_dir: cannot list {}", config.data_dir.display()))?;
     }
-    match dstack_tee::open(&config.device) {
+    match crate::features::open_device(&config.device) {
         Ok(device) => {
             if let Some(refusal) = device.evidence([0; 64]).ok().and_then(|evidence| wrong_machine(&trust, config.seat, &evidence, now)) {
                 eprint_line(&format!("warning: this is not the machine of seat {}: {refusal}", config.seat));
@@ -55,6 +57,9 @@ pub(super) fn definition(config: &Config) -> anyhow::Result<Arc<ClusterDefinitio
     let genesis = Config::read(&config.genesis).context("cluster.genesis")?;
     let collateral = Config::read(&config.first_collateral).context("cluster.collateral")?;
     let definition = ClusterDefinition::new(&genesis, &collateral).map_err(anyhow::Error::msg).context("cluster.genesis")?;
+    if definition.genesis().authority == Authority::OnChain {
+        Feature::Chain.require("cluster.genesis")?;
+    }
     let roots = trust::roots(&config.software_roots, &definition.genesis().software_roots).context("node.software_roots")?;
     let mut definition = definition.with_roots(roots).map_err(anyhow::Error::msg).context("node.software_roots")?;
     if let Some(path) = &config.recovery {
@@ -63,6 +68,12 @@ pub(super) fn definition(config: &Config) -> anyhow::Result<Arc<ClusterDefinitio
     }
     if config.seat.0 == 0 || (!definition.genesis().has_roots() && config.seat.0 > 1) {
         bail!("node.seat: the genesis document has seats 1 to {}, got {}", definition.seats().len(), config.seat);
+    }
+    // Legacy mode presents a certificate of the root CA, and an authority knows a cluster by its signing roots.
+    for (section, is_configured) in [("dstack", config.dstack.is_some()), ("authority", config.authority.is_some())] {
+        if is_configured {
+            definition.genesis().require_root(RootTag::Ca).map_err(anyhow::Error::msg).with_context(|| format!("section [{section}]"))?;
+        }
     }
     Ok(Arc::new(definition))
 }

@@ -24,7 +24,7 @@ use crate::{seating, view};
 #[must_use]
 pub fn missing_roots(state: &State) -> (Generation, Vec<RootTag>) {
     let newest = state.newest_generation();
-    let (present, missing) = RootTag::ALL.into_iter().partition(|root| state.roots.contains_key(&(newest, *root)));
+    let (present, missing) = state.genesis.roots().iter().copied().partition(|root| state.roots.contains_key(&(newest, *root)));
     match generations::requested(state) {
         Some(next) => (next, present),
         None if state.genesis.has_roots() && newest == Generation(0) => (newest, missing),

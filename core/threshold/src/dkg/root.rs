@@ -64,6 +64,7 @@ impl RootRun {
             (RootTag::Prf, _) => Self::Prf(start!()),
             (RootTag::Ca, CaAlgorithm::Ed25519) => Self::CaEd25519(start!()),
             (RootTag::Ca, CaAlgorithm::P256) => Self::CaP256(start!()),
+            (RootTag::Ca, CaAlgorithm::None) => return Err(InstanceError::Root(root)),
             (RootTag::Id, _) => Self::Id(start!()),
         })
     }

@@ -110,10 +110,11 @@ async fn collect(nodes: &Nodes, generation: Generation, timeout: Duration) -> Re
         let what = format!("{} nodes are named, the cluster has {seats}", nodes.addresses.len());
         return Err(Failure::usage(what, "name every node with --node, or none"));
     }
+    let roots = nodes.folder.genesis.roots();
     let mut waiting = Waiting::new();
     loop {
         let mut waiting_for = BTreeMap::new();
-        for (address, root) in nodes.addresses.iter().flat_map(|address| RootTag::ALL.map(|root| (address, root))) {
+        for (address, root) in nodes.addresses.iter().flat_map(|address| roots.iter().map(move |root| (address, *root))) {
             if answered.contains(&(address, root)) || waiting_for.contains_key(address) {
                 continue;
             }
@@ -132,7 +133,7 @@ async fn collect(nodes: &Nodes, generation: Generation, timeout: Duration) -> Re
                 Err(error) => return Err(error.failure()),
             }
         }
-        let proved = |seat: &Seat| RootTag::ALL.into_iter().all(|root| attestations.contains_key(&(root, *seat)));
+        let proved = |seat: &Seat| roots.iter().all(|root| attestations.contains_key(&(*root, *seat)));
         let missing: Vec<String> = attesters(&nodes.folder).filter(|seat| !proved(seat)).map(|seat| seat.to_string()).collect();
         if missing.is_empty() {
             return Ok(attestations);
@@ -229,11 +230,14 @@ fn check(
 /// Builds the pin from the `n` attestations of every root.
 fn agree(folder: &ClusterFolder, attestations: &Attestations, generation: Generation, now: UnixMillis) -> CommandResult {
     let public_key = |root| agreed(folder, attestations, (generation, root), now).map(|attestation| hex::encode(&attestation.public_key));
-    let (pk_prf, ca_pub, id_pub) = (public_key(RootTag::Prf)?, public_key(RootTag::Ca)?, public_key(RootTag::Id)?);
-    Ok(format!(
-        "{{\"cluster_id\":\"{}\",\"pk_prf\":\"{pk_prf}\",\"generation\":{generation},\"ca_pub\":\"{ca_pub}\",\"id_pub\":\"{id_pub}\"}}\n",
-        folder.cluster_id
-    ))
+    let pk_prf = public_key(RootTag::Prf)?;
+    let mut pin = format!("{{\"cluster_id\":\"{}\",\"pk_prf\":\"{pk_prf}\",\"generation\":{generation}", folder.cluster_id);
+    for (member, root) in [("ca_pub", RootTag::Ca), ("id_pub", RootTag::Id)] {
+        if folder.genesis.roots().contains(&root) {
+            pin += &format!(",\"{member}\":\"{}\"", public_key(root)?);
+        }
+    }
+    Ok(pin + "}\n")
 }
 
 /// Checks that all `n` attestations of one root agree.

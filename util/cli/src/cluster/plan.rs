@@ -22,7 +22,7 @@ use crate::files;
 
 pub(crate) const HELP: &str = r#"Plan format (paths are relative to the plan; hex in lower or upper case):
 
-  ca_algorithm = "p256"              # or "ed25519"; permanent, see below
+  ca_algorithm = "p256"              # or "ed25519" or "none"; permanent, see below
   timelock_s = 86400                 # 0: changes apply with their last needed approval
   collateral = "collateral.json"     # bundle for TDX; leave it out without TDX
   software_roots = []                # DER files; only for tests and demos
@@ -48,9 +48,11 @@ Writes genesis.bin, collateral.json and software-root-*.der; give all of them to
 
 pub(crate) const CA_CHOICE: &str = r#"ca_algorithm is the key type of the root CA. Apps pin that key, so the choice is permanent.
   "p256"     Contracts of dstack 0.6.4 and later register only such a root. `authorizeApp` needs that, and so do launch tickets.
-             It rests on threshold ECDSA (DKLs23), by a library without a known audit. The identity key uses it in every cluster.
+             It rests on threshold ECDSA (DKLs23), by a library without a known audit. The identity key always uses it.
   "ed25519"  Serves operators' policies and `bootAuth/app`, but no launch tickets. Browsers refuse such a root.
-             It rests on FROST (RFC 9591), by a library of which an earlier version was audited. It needs no pairwise setup."#;
+             It rests on FROST (RFC 9591), by a library of which an earlier version was audited. It needs no pairwise setup.
+  "none"     The cluster derives keys and signs nothing. It has no root CA and no identity key, and uses neither library.
+             It serves operators' policies in client mode, but neither dstack's protocol nor an authority."#;
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -184,7 +186,8 @@ fn plan(text: &str, folder: &Path, random: [u8; 32], now: UnixMillis) -> Result<
         ca_algorithm: match raw.ca_algorithm.as_deref() {
             Some("ed25519") => CaAlgorithm::Ed25519,
             Some("p256") => CaAlgorithm::P256,
-            Some(other) => return Err(bad(format!("ca_algorithm {other}: want ed25519 or p256"))),
+            Some("none") => CaAlgorithm::None,
+            Some(other) => return Err(bad(format!("ca_algorithm {other}: want ed25519, p256 or none"))),
             None => return Err(bad(format!("ca_algorithm is missing, and has no default\n{CA_CHOICE}"))),
         },
         authority: Authority::OperatorQuorum,
