@@ -38,11 +38,11 @@ pub enum ClusterError {
 }
 
 impl ClusterError {
-    pub(crate) fn file(path: impl Into<PathBuf>, reason: impl ToString) -> Self {
+    pub fn file(path: impl Into<PathBuf>, reason: impl ToString) -> Self {
         Self::File { path: path.into(), reason: reason.to_string() }
     }
 
-    pub(crate) fn unexpected(from: impl ToString, got: impl ToString) -> Self {
+    pub fn unexpected(from: impl ToString, got: impl ToString) -> Self {
         Self::Unexpected { from: from.to_string(), got: got.to_string() }
     }
 }

@@ -80,6 +80,12 @@ pub struct ClusterSpec {
 }
 
 impl ClusterSpec {
+    /// The default cluster without the signing roots. It forms and restarts much faster, but serves no legacy mode.
+    #[must_use]
+    pub fn prf_only() -> Self {
+        Self { ca_algorithm: "none", ..Self::default() }
+    }
+
     /// The hosts in the attested server certificate of every node.
     pub(crate) fn node_hosts(&self) -> Vec<String> {
         let name = (self.node_ip == Ipv4Addr::LOCALHOST).then(|| "localhost".to_owned());

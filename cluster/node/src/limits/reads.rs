@@ -67,7 +67,6 @@ mod tests {
     use dstack_protocol::RefusalCode;
 
     use super::*;
-    use dstack_test_cluster::run;
 
     const AT: UnixMillis = UnixMillis(1_000_000);
 
@@ -75,53 +74,47 @@ mod tests {
         IpAddr::from([10, 0, 0, number])
     }
 
-    #[test]
-    fn m12_however_many_ask_one_round_runs_at_a_time() {
-        run(async {
-            let (reads, rounds, running) = (Reads::default(), AtomicUsize::new(0), AtomicUsize::new(0));
-            let round = || async {
-                assert_eq!(running.fetch_add(1, Ordering::SeqCst), 0, "two rounds at once");
-                rounds.fetch_add(1, Ordering::SeqCst);
-                tokio::time::sleep(Duration::from_millis(20)).await;
-                running.fetch_sub(1, Ordering::SeqCst);
-                Ok(())
-            };
-            let asked = (0..64).map(|number| reads.committed(source(number), AT, round));
-            assert!(futures::future::join_all(asked).await.iter().all(Result::is_ok));
-            assert_eq!(rounds.load(Ordering::SeqCst), 2, "the first one's, and one that began after all others had asked");
-            // A round that is over answers nobody who asks later.
+    #[tokio::test(start_paused = true)]
+    async fn m12_however_many_ask_one_round_runs_at_a_time() {
+        let (reads, rounds, running) = (Reads::default(), AtomicUsize::new(0), AtomicUsize::new(0));
+        let round = || async {
+            assert_eq!(running.fetch_add(1, Ordering::SeqCst), 0, "two rounds at once");
+            rounds.fetch_add(1, Ordering::SeqCst);
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            running.fetch_sub(1, Ordering::SeqCst);
+            Ok(())
+        };
+        let asked = (0..64).map(|number| reads.committed(source(number), AT, round));
+        assert!(futures::future::join_all(asked).await.iter().all(Result::is_ok));
+        assert_eq!(rounds.load(Ordering::SeqCst), 2, "the first one's, and one that began after all others had asked");
+        // A round that is over answers nobody who asks later.
+        assert_eq!(reads.committed(source(1), AT, round).await, Ok(()));
+        assert_eq!(rounds.load(Ordering::SeqCst), 3);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn m12_a_lost_quorum_is_waited_for_once_and_told_to_all() {
+        let (reads, rounds) = (Reads::default(), AtomicUsize::new(0));
+        let round = || async {
+            rounds.fetch_add(1, Ordering::SeqCst);
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            Err(Refusal::new(RefusalCode::NoQuorum, "a linearizable read", "none"))
+        };
+        let asked = (0..64).map(|number| reads.committed(source(number), AT, round));
+        let refused = futures::future::join_all(asked).await;
+        assert!(refused.iter().all(|outcome| outcome.as_ref().is_err_and(|refusal| refusal.code == RefusalCode::NoQuorum)));
+        assert_eq!(rounds.load(Ordering::SeqCst), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn m12_a_source_spends_its_own_rate_and_nobody_elses() {
+        let reads = Reads::default();
+        let round = || async { Ok(()) };
+        for _ in 0..OF_SOURCE.burst {
             assert_eq!(reads.committed(source(1), AT, round).await, Ok(()));
-            assert_eq!(rounds.load(Ordering::SeqCst), 3);
-        });
-    }
-
-    #[test]
-    fn m12_a_lost_quorum_is_waited_for_once_and_told_to_all() {
-        run(async {
-            let (reads, rounds) = (Reads::default(), AtomicUsize::new(0));
-            let round = || async {
-                rounds.fetch_add(1, Ordering::SeqCst);
-                tokio::time::sleep(Duration::from_millis(5)).await;
-                Err(Refusal::new(RefusalCode::NoQuorum, "a linearizable read", "none"))
-            };
-            let asked = (0..64).map(|number| reads.committed(source(number), AT, round));
-            let refused = futures::future::join_all(asked).await;
-            assert!(refused.iter().all(|outcome| outcome.as_ref().is_err_and(|refusal| refusal.code == RefusalCode::NoQuorum)));
-            assert_eq!(rounds.load(Ordering::SeqCst), 2);
-        });
-    }
-
-    #[test]
-    fn m12_a_source_spends_its_own_rate_and_nobody_elses() {
-        run(async {
-            let reads = Reads::default();
-            let round = || async { Ok(()) };
-            for _ in 0..OF_SOURCE.burst {
-                assert_eq!(reads.committed(source(1), AT, round).await, Ok(()));
-            }
-            let refusal = reads.committed(source(1), AT, round).await.unwrap_err();
-            assert_eq!((refusal.code, refusal.retry_after_ms), (RefusalCode::RateLimited, 50));
-            assert_eq!(reads.committed(source(2), AT, round).await, Ok(()));
-        });
+        }
+        let refusal = reads.committed(source(1), AT, round).await.unwrap_err();
+        assert_eq!((refusal.code, refusal.retry_after_ms), (RefusalCode::RateLimited, 50));
+        assert_eq!(reads.committed(source(2), AT, round).await, Ok(()));
     }
 }

@@ -33,7 +33,7 @@ struct World {
 #[test]
 fn the_log_is_archived_past_gaps_and_a_liar_and_pruned_by_a_quorum() {
     let more_config = "audit_segment_bytes = 4096\nlog_kept_entries = 5\n".to_owned();
-    let cluster = Cluster::start(&ClusterSpec { more_config, approvals: 2, ..ClusterSpec::default() }).unwrap();
+    let cluster = Cluster::start(&ClusterSpec { more_config, approvals: 2, ..ClusterSpec::prf_only() }).unwrap();
     let custodians = cluster.proven_custodians(2, 3).unwrap();
     let web = Workload::boot(&cluster, "web", &registered(&cluster, "web", MachineKind::Tdx));
     let mut world = World { cluster, runtime: runtime(), web, releases: 0, checkpoints: 0 };

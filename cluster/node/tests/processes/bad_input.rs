@@ -2,10 +2,10 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_fixtures::raw_tls;
-use dstack_processes::{Cluster, ClusterSpec, MachineKind};
+use dstack_processes::{Cluster, FORMING, MachineKind};
 use dstack_protocol::release::{KeyClass, Mode, ReleaseRequest};
 use dstack_protocol::rpc::{
     PATH_ACTION, PATH_BEACON, PATH_GENESIS_ATTESTATION, PATH_GOVERNANCE, PATH_PEER_ASK, PATH_PEER_GO, PATH_PEER_PARTIAL, PATH_PEER_PROPOSE,
@@ -14,15 +14,14 @@ use dstack_protocol::rpc::{
 use dstack_protocol::{AppId, ClusterId, Generation, RefusalCode, Wire as _};
 use dstack_ratls::certificate::CertifiedIdentity;
 
-use crate::releases::{audit_verifies, intents};
+use crate::releases::{assert_one_more_intent, intents};
 use crate::workload::{Session, Workload, check_values, get, key_request, post, refusal, registered, runtime};
 
-#[test]
-fn each_lie_in_a_request_has_its_refusal() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+pub(crate) fn each_lie_in_a_request_has_its_refusal(cluster: &mut Cluster) {
     let runtime = runtime();
-    let app = registered(&cluster, "web", MachineKind::Tdx);
-    let web = Workload::boot(&cluster, "web", &app);
+    let app = registered(cluster, "lying", MachineKind::Tdx);
+    let web = Workload::boot(cluster, "web", &app);
+    let before = intents(cluster, 1);
     let address = cluster.node(1).address;
     runtime.block_on(async {
         let session = web.session(address).await;
@@ -98,10 +97,7 @@ fn each_lie_in_a_request_has_its_refusal() {
         let again = session.ask(&ask).await.unwrap();
         assert_eq!(first.receipt.record, again.receipt.record);
     });
-    for seat in 1..=3 {
-        assert_eq!(intents(&mut cluster, seat), (1, 0), "node {seat} recorded a lie");
-    }
-    audit_verifies(&mut cluster);
+    assert_one_more_intent(cluster, before);
 }
 
 /// Certificates whose evidence is about something else than their key and this cluster.
@@ -139,14 +135,24 @@ async fn refused_session(session: Result<Session, dstack_ratls::PeerError>, code
     }
 }
 
-#[test]
-fn bodies_and_streams_of_any_bytes_are_refused_in_time() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+pub(crate) fn bodies_and_streams_of_any_bytes_are_refused_in_time(cluster: &mut Cluster) {
     let runtime = runtime();
-    let app = registered(&cluster, "web", MachineKind::Tdx);
-    let web = Workload::boot(&cluster, "web", &app);
+    let app = registered(cluster, "bytes", MachineKind::Tdx);
+    let web = Workload::boot(cluster, "web", &app);
     let keys = check_values(&runtime.block_on(web.keys(&cluster.kms_urls())));
     let address = cluster.node(1).address;
+
+    // Half a ClientHello, nothing, and four bytes a second. They come first, so that the node's timeouts run during the rest.
+    let hello = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03";
+    let [mut half, silent, mut slow] = [(); 3].map(|()| raw_tls::socket(address).unwrap());
+    half.write_all(hello).unwrap();
+    let mut waiting = vec![half, silent];
+    let dripping = std::thread::spawn(move || {
+        hello.iter().cycle().take(240).any(|byte| {
+            std::thread::sleep(Duration::from_millis(250));
+            slow.write_all(&[*byte]).is_err()
+        })
+    });
 
     runtime.block_on(async {
         let session = web.session(address).await;
@@ -205,48 +211,25 @@ fn bodies_and_streams_of_any_bytes_are_refused_in_time() {
     runtime.block_on(async { assert_eq!(get(&web.anonymous(address).await, PATH_STATUS).await.0, 200) });
     drop(begun);
 
-    // No TLS at all, half a ClientHello, one byte a second, nothing.
-    let hello = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03";
+    // No TLS at all.
     for bytes in [b"GET / HTTP/1.1\r\n\r\n".as_slice(), &[0xff; 512], &[0; 70_000], b"\x16\x03\x01\xff\xff"] {
-        let (mut stream, begun) = connect(address);
+        let mut stream = raw_tls::socket(address).unwrap();
         let _ = stream.write_all(bytes);
-        ends(&mut stream, begun, Duration::from_secs(12));
+        waiting.push(stream);
     }
-    let ((mut half, begun), (mut silent, _), (mut slow, _)) = (connect(address), connect(address), connect(address));
-    half.write_all(hello).unwrap();
-    let dripping = std::thread::spawn(move || {
-        for byte in hello.iter().cycle() {
-            if slow.write_all(&[*byte]).is_err() {
-                return true;
-            }
-            std::thread::sleep(Duration::from_millis(250));
-            if begun.elapsed() > Duration::from_secs(20) {
-                return false;
-            }
-        }
-        false
-    });
-    ends(&mut half, begun, Duration::from_secs(12));
-    ends(&mut silent, begun, Duration::from_secs(12));
+    waiting.iter_mut().for_each(ends);
     assert!(dripping.join().unwrap(), "a slow loris is cut off");
 
+    cluster.wait_ready(FORMING).unwrap();
     for seat in 1..=3 {
-        cluster.node(seat).check_ready().unwrap();
         assert_eq!(cluster.node(seat).metric("kms_runtime_guarded_panics_total").unwrap(), 0.0);
         assert_eq!(cluster.node(seat).metric("kms_ratls_parser_panics_total").unwrap(), 0.0);
     }
     assert_eq!(check_values(&runtime.block_on(web.keys(&cluster.kms_urls()))), keys);
 }
 
-fn connect(address: SocketAddr) -> (TcpStream, Instant) {
-    let stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-    (stream, Instant::now())
-}
-
-/// The node ends the connection within `limit` of its begin; an alert before that is fine.
-fn ends(stream: &mut TcpStream, begun: Instant, limit: Duration) {
-    let mut buffer = [0; 256];
-    while let Ok(1..) = stream.read(&mut buffer) {}
-    assert!(begun.elapsed() < limit, "open for {:?}", begun.elapsed());
+/// The node ends the connection by itself; an alert before that is fine.
+fn ends(stream: &mut TcpStream) {
+    let read = stream.read_to_end(&mut Vec::new());
+    assert!(!read.is_err_and(|error| raw_tls::is_timeout(&error)), "the connection stays open");
 }

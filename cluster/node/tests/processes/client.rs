@@ -16,9 +16,11 @@ use dstack_ratls::{PeerError, PeerVerifyError};
 
 use crate::genesis::modified_binary;
 use crate::releases::audit_verifies;
+use crate::scenarios::{steady, unexpected};
 use crate::workload::{Workload, check_values, key_requests, registered, runtime};
 
 const NEVER: Duration = Duration::from_secs(3600);
+const HEDGE: Duration = Duration::from_millis(1500);
 
 /// Discovery runs once, at the first request, so that it does not disturb the counts.
 const AT_FIRST: Option<Duration> = Some(NEVER);
@@ -89,9 +91,26 @@ fn impostor(answers: &'static [u8]) -> String {
     url
 }
 
+/// The check values of a release, and the tallies of its client afterwards.
+type Outcome = (Vec<String>, Vec<(u64, u64)>);
+
+/// Asserts the keys and tallies of the two releases of a round. A client that hedges also asks further nodes when the machine holds up an
+/// honest one, so its round is repeated until that does not happen.
+fn costs(name: &str, keys: &[String], expected: [[(u64, u64); 3]; 2], hedge_after: Duration, mut round: impl FnMut() -> [Outcome; 2]) {
+    let timeout = if hedge_after == NEVER { Duration::ZERO } else { FORMING };
+    until(&format!("{name}: the tallies {expected:?}"), timeout, || {
+        let got = round().map(|(released, tallies)| {
+            assert_eq!(released, keys, "{name}");
+            tallies
+        });
+        if got == expected { Ok(()) } else { Err(unexpected(format!("{got:?}"))) }
+    })
+    .unwrap();
+}
+
 #[test]
 fn one_failing_node_costs_one_retry() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&steady(ClusterSpec::prf_only())).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
@@ -107,17 +126,15 @@ fn one_failing_node_costs_one_retry() {
     // Nobody listens; noise instead of TLS; taken and never answered. Two nodes of three stand behind it.
     let behind: Vec<&str> = urls.split(',').skip(1).collect();
     let dead = format!("https://127.0.0.1:{}", free_port().unwrap());
-    let hanging = Settings::default().hedge_after;
-    let cases =
-        [("dead", dead, NEVER, 1), ("noise", impostor(b"HTTP/1.1 200 OK\r\n\r\nkeys"), NEVER, 1), ("hanging", impostor(b""), hanging, 0)];
-    for (name, url, hedge_after, faults) in cases {
-        let client = web.client_with(&format!("{url},{}", behind.join(",")), settings(hedge_after));
-        assert_eq!(released(&client), keys, "{name}");
-        let one_retry = [(1, faults), (2, 0), (0, 0)];
-        assert_eq!(tallies(&client), one_retry, "{name}: asked once for a beacon, then passed by");
-        released(&client);
-        assert_eq!(tallies(&client), [(1, faults), (3, 0), (0, 0)], "{name}: nor asked the next time");
-        intents += 2;
+    let noise = impostor(b"HTTP/1.1 200 OK\r\n\r\nkeys");
+    for (name, url, hedge_after, faults) in [("dead", dead, NEVER, 1), ("noise", noise, NEVER, 1), ("hanging", impostor(b""), HEDGE, 0)] {
+        let round = || {
+            let client = web.client_with(&format!("{url},{}", behind.join(",")), settings(hedge_after));
+            intents += 2;
+            [(); 2].map(|()| (released(&client), tallies(&client)))
+        };
+        // It is asked once for a beacon, then passed by, and not asked the next time.
+        costs(name, &keys, [[(1, faults), (2, 0), (0, 0)], [(1, faults), (3, 0), (0, 0)]], hedge_after, round);
         recorded(&mut cluster, intents);
     }
 
@@ -126,22 +143,24 @@ fn one_failing_node_costs_one_retry() {
     let mut order: Vec<u16> = (1..=3).filter(|seat| *seat != leader).collect();
     order.push(leader);
     let urls: Vec<String> = order.iter().map(|seat| cluster.node(*seat).url()).collect();
-    let client = web.client_with(&urls.join(","), settings(Duration::from_secs(8)));
-    assert_eq!(released(&client), keys);
-    cluster.node(order[0]).pause().unwrap();
-    assert_eq!(released(&client), keys);
-    assert_eq!(tallies(&client), [(3, 0), (1, 0), (0, 0)], "the next one is asked as well");
-    assert_eq!(released(&client), keys);
-    assert_eq!(tallies(&client), [(3, 0), (2, 0), (0, 0)], "and stays the one to ask");
-    cluster.node(order[0]).resume().unwrap();
-    intents += 3;
+    let round = || {
+        let client = web.client_with(&urls.join(","), settings(HEDGE));
+        assert_eq!(released(&client), keys);
+        cluster.node(order[0]).pause().unwrap();
+        let outcomes = [(); 2].map(|()| (released(&client), tallies(&client)));
+        cluster.node(order[0]).resume().unwrap();
+        intents += 3;
+        outcomes
+    };
+    // The next one is asked as well, and stays the one to ask.
+    costs("paused", &keys, [[(3, 0), (1, 0), (0, 0)], [(3, 0), (2, 0), (0, 0)]], HEDGE, round);
     recorded(&mut cluster, intents);
     audit_verifies(&mut cluster);
 }
 
 #[test]
 fn a_node_killed_while_it_answers_costs_one_retry_and_a_killed_leader_no_second_record() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&steady(ClusterSpec::prf_only())).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
@@ -194,7 +213,7 @@ fn a_node_killed_while_it_answers_costs_one_retry_and_a_killed_leader_no_second_
 
 #[test]
 fn a_client_of_one_node_learns_the_others_and_outlives_it() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&steady(ClusterSpec::prf_only())).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
@@ -251,7 +270,7 @@ fn a_client_of_one_node_learns_the_others_and_outlives_it() {
 
 #[test]
 fn a_node_that_refuses_costs_one_retry_and_what_two_refuse_for_good_is_passed_on() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&steady(ClusterSpec::prf_only())).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
@@ -273,6 +292,9 @@ fn a_node_that_refuses_costs_one_retry_and_what_two_refuse_for_good_is_passed_on
         if error == Err(RefusalCode::NoGenesis.text()) { Ok(()) } else { Err(unexpected(format!("{error:?}"))) }
     })
     .unwrap();
+    // Node 3 may have been the leader.
+    cluster.leader().unwrap();
+    until("the others to serve", FORMING, || [1, 2].into_iter().try_for_each(|seat| cluster.node(seat).check_ready())).unwrap();
     let urls = [outsider.clone(), cluster.node(1).url(), cluster.node(2).url()].join(",");
     let client = web.client_with(&urls, settings(NEVER));
     for asked in [2, 3] {
@@ -309,8 +331,4 @@ fn a_node_that_refuses_costs_one_retry_and_what_two_refuse_for_good_is_passed_on
     let error = runtime.block_on(client.release(&web.app_id, &key_requests())).unwrap_err();
     assert_eq!(error.code(), RefusalCode::AppRevoked.text());
     assert_eq!(tallies(&client), [(2, 1), (1, 1), (0, 0)], "a beacon and a refusal, and a second opinion");
-}
-
-fn unexpected(got: String) -> ClusterError {
-    ClusterError::Unexpected { from: "a node".to_owned(), got }
 }

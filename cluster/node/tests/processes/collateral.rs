@@ -1,5 +1,6 @@
 //! Tests of collateral that expires while the cluster runs.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use dstack_attest::CollateralBundle;
@@ -12,12 +13,13 @@ use dstack_protocol::{RefusalCode, UnixMillis};
 use dstack_ratls::CertifiedIdentity;
 use dstack_runtime::clock::{Clock as _, SystemClock};
 
+use crate::clock::NodeClock;
 use crate::dstack::soon;
 use crate::releases::audit_verifies;
 use crate::workload::{Workload, check_values, get, registered, runtime};
 
-/// The first bundle ends so long after the start.
-const LIVES_S: u64 = 90;
+/// The first bundle ends so long after the start. Nodes accept a jump of ten minutes after an outage.
+const LIVES_S: u64 = 500;
 
 fn now_s() -> u64 {
     SystemClock::new().now().0 / 1000
@@ -27,17 +29,18 @@ struct World {
     dir: tempfile::TempDir,
     roots: SoftwareRoots,
     ends_s: u64,
+    clock: NodeClock,
 }
 
 impl World {
     /// Roots whose collateral ends soon, where the emulated machines will look for them.
-    fn new() -> Self {
+    fn new() -> Option<Self> {
         let dir = tempfile::Builder::new().prefix("dstack-").tempdir().unwrap();
         let roots = SoftwareRoots::generate(UnixMillis(now_s() * 1000)).unwrap();
         roots.save(&dir.path().join("roots")).unwrap();
-        let world = Self { ends_s: now_s() + LIVES_S, dir, roots };
+        let world = Self { ends_s: now_s() + LIVES_S, clock: NodeClock::new(dir.path())?, dir, roots };
         world.write_first(&world.bundle(19, 3600, LIVES_S + 3600));
-        world
+        Some(world)
     }
 
     fn write_first(&self, bundle: &CollateralBundle) {
@@ -53,14 +56,18 @@ impl World {
 
     /// A cluster on the short-lived bundle; its clients verify nodes with a long-lived one.
     fn cluster(&self, collateral: String) -> Cluster {
-        let spec = ClusterSpec { dir: Some(self.dir.path().to_owned()), collateral, ..ClusterSpec::default() };
+        let (dir, environment) = (Some(self.dir.path().to_owned()), self.clock.environment());
+        let spec = ClusterSpec { dir, collateral, environment, ..ClusterSpec::prf_only() };
         let cluster = Cluster::start(&spec).unwrap();
         self.write_first(&self.bundle(19, 3600, 86_400));
         cluster
     }
 
-    fn wait_for_the_end(&self) {
-        std::thread::sleep(Duration::from_secs((self.ends_s + 2).saturating_sub(now_s())));
+    /// Moves the clocks of the nodes and of the guest ahead to this time.
+    fn advance_to(&self, time_s: u64, guest: &mut Workload) {
+        let ahead_s = time_s.max((guest.now)().0 / 1000).saturating_sub(now_s());
+        self.clock.set_ahead(ahead_s);
+        guest.now = Arc::new(move || SystemClock::new().now().plus_ms(ahead_s * 1000));
     }
 }
 
@@ -78,11 +85,12 @@ fn until_evaluation(cluster: &mut Cluster, seat: u16, expected: u64) {
 
 #[test]
 fn the_leader_renews_collateral_before_it_ends() {
-    let (world, server) = (World::new(), Pccs::start(0).unwrap());
-    let mut cluster = world.cluster(format!("intel = [\"{}\"]\nrefresh_every_s = 2", server.url()));
+    let Some(world) = World::new() else { return };
+    let server = Pccs::start(0).unwrap();
+    let mut cluster = world.cluster(format!("intel = [\"{}\"]\nrefresh_every_s = 1", server.url()));
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
-    let web = Workload::boot(&cluster, "web", &app);
+    let mut web = Workload::boot(&cluster, "web", &app);
     let keys = check_values(&runtime.block_on(web.keys(&cluster.kms_urls())));
 
     // Older and forged collateral is refused, however often it is served.
@@ -109,7 +117,12 @@ fn the_leader_renews_collateral_before_it_ends() {
     for seat in 1..=3 {
         until_evaluation(&mut cluster, seat, 20);
     }
-    world.wait_for_the_end();
+    // Running nodes accept only a small jump of their clocks, so most of the time passes in an outage.
+    cluster.terminate_all().unwrap();
+    world.advance_to(world.ends_s - 30, &mut web);
+    cluster.start_all().unwrap();
+    cluster.wait_ready(FORMING).unwrap();
+    world.advance_to(world.ends_s + 2, &mut web);
     assert_eq!(check_values(&runtime.block_on(web.keys(&cluster.kms_urls()))), keys, "released after the first bundle ended");
 
     // A restart keeps it, though the server now has only older collateral. One node has no state then, as if it could not seal.
@@ -127,16 +140,16 @@ fn the_leader_renews_collateral_before_it_ends() {
 
 #[test]
 fn an_operator_brings_collateral_after_everything_has_expired() {
-    let world = World::new();
+    let Some(world) = World::new() else { return };
     let mut cluster = world.cluster("mode = \"pinned\"".to_owned());
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
-    let web = Workload::boot(&cluster, "web", &app);
+    let mut web = Workload::boot(&cluster, "web", &app);
     let keys = check_values(&runtime.block_on(web.keys(&cluster.kms_urls())));
     let address = cluster.node(1).address;
     let beacon = runtime.block_on(web.beacon(address));
     cluster.terminate_all().unwrap();
-    world.wait_for_the_end();
+    world.advance_to(world.ends_s + 2, &mut web);
     // Nodes come back and cannot prove themselves to each other: no quorum, and log time stands still.
     cluster.start_all().unwrap();
     // A guest learns only that its handshake failed. The operator can read why.
@@ -156,7 +169,7 @@ fn an_operator_brings_collateral_after_everything_has_expired() {
         let mut command = cluster.dstack().unwrap();
         command.args(["collateral", "import"]).arg(&folder).arg("--genesis").arg(cluster.genesis());
         command.arg("--key").arg(&cluster.operators[0].key).args(["--timeout", "60s", flag]);
-        command.output().unwrap()
+        command.envs(world.clock.environment()).output().unwrap()
     };
     std::fs::write(folder.join("bundle.json"), world.bundle(18, 60, 86_400).bytes()).unwrap();
     let older = import(&cluster, "--yes");

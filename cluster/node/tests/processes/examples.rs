@@ -4,16 +4,14 @@ use std::process::Command;
 
 use aws_lc_rs::hmac;
 use dstack_processes::process::run;
-use dstack_processes::{Cluster, ClusterSpec, MachineKind};
+use dstack_processes::{Cluster, MachineKind};
 use dstack_protocol::release::KeyClass;
 
 use crate::workload::{Workload, registered, runtime};
 
-#[test]
-fn the_examples_use_the_keys_of_their_app() {
-    let cluster = Cluster::start(&ClusterSpec::default()).unwrap();
-    let app = registered(&cluster, "web", MachineKind::Tdx);
-    let mut keys = runtime().block_on(Workload::boot(&cluster, "web", &app).keys(&cluster.kms_urls()));
+pub(crate) fn the_examples_use_the_keys_of_their_app(cluster: &mut Cluster) {
+    let app = registered(cluster, "examples", MachineKind::Tdx);
+    let mut keys = runtime().block_on(Workload::boot(cluster, "web", &app).keys(&cluster.kms_urls()));
     let example = |name| {
         let mut command = Command::new(cluster.binaries.path(name).unwrap());
         command.env("KMS_URLS", cluster.kms_urls()).env("APP_ID", &app.app_id).args(["--device", &cluster.device.text("web")]);

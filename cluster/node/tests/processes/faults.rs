@@ -3,12 +3,14 @@
 use dstack_processes::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, until};
 use dstack_protocol::RefusalCode;
 
+use crate::clock::NodeClock;
 use crate::releases::audit_verifies;
+use crate::scenarios::unexpected;
 use crate::workload::{Workload, check_values, key_requests, registered, runtime};
 
 #[test]
 fn sigterm_hands_leadership_over_and_lets_requests_finish() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec::prf_only()).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
@@ -67,7 +69,7 @@ fn sigterm_hands_leadership_over_and_lets_requests_finish() {
 
 #[test]
 fn without_a_majority_nothing_is_released_and_it_says_so() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec::prf_only()).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
@@ -97,7 +99,7 @@ fn without_a_majority_nothing_is_released_and_it_says_so() {
 
 #[test]
 fn a_node_with_an_empty_disk_rejoins_and_gets_a_new_share() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec::prf_only()).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
@@ -127,10 +129,32 @@ fn a_node_with_an_empty_disk_rejoins_and_gets_a_new_share() {
     audit_verifies(&mut cluster);
 }
 
+/// The revoked node acts as leader for a while, but no node follows it or accepts its messages.
+#[test]
+fn s6_a_revoked_leader_loses_its_office_and_the_others_serve() {
+    let mut cluster = Cluster::start(&ClusterSpec::prf_only()).unwrap();
+    let app = registered(&cluster, "web", MachineKind::Tdx);
+    let web = Workload::boot(&cluster, "web", &app);
+    let leader = cluster.leader().unwrap();
+    let revoked = cluster.policy("revoke").unwrap().args(["--seat", &leader.to_string()]).output().unwrap();
+    let said = String::from_utf8_lossy(&revoked.stdout).into_owned();
+    assert!(revoked.status.success() && said.contains("state=applied"), "{said}{}", String::from_utf8_lossy(&revoked.stderr));
+    until("another leader", FORMING, || match cluster.leader()? {
+        next if next != leader => Ok(()),
+        _ => Err(unexpected("the revoked node leads")),
+    })
+    .unwrap();
+    check_values(&runtime().block_on(web.keys(&cluster.kms_urls())));
+    // Once the revocation is reversed, it follows the others again.
+    let undone = cluster.policy("unrevoke").unwrap().args(["--seat", &leader.to_string()]).output().unwrap();
+    assert!(undone.status.success(), "{}", String::from_utf8_lossy(&undone.stderr));
+    until("the node to be ready again", FORMING, || cluster.node(leader).check_ready()).unwrap();
+}
+
 #[test]
 fn a_node_with_a_wrong_clock_refuses() {
-    let Some(library) = libfaketime() else { return };
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec::prf_only()).unwrap();
+    let Some(clock) = NodeClock::new(cluster.dir()) else { return };
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
@@ -138,8 +162,8 @@ fn a_node_with_a_wrong_clock_refuses() {
 
     // One node comes back 200 s ahead; its monotonic clock stays right.
     cluster.node(3).terminate(ENDING).unwrap();
-    let shift = [("LD_PRELOAD", library), ("FAKETIME", "+200s"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
-    cluster.node(3).environment = shift.map(|(key, value)| (key.to_owned(), value.to_owned())).to_vec();
+    clock.set_ahead(200);
+    cluster.node(3).environment = clock.environment();
     cluster.node(3).start().unwrap();
     until("node 3 to refuse", FORMING, || match cluster.node(3).check_ready() {
         Err(ClusterError::Unexpected { got, .. }) if got.contains(RefusalCode::ClockSkew.text()) => Ok(()),
@@ -167,21 +191,10 @@ fn a_node_with_a_wrong_clock_refuses() {
 
 #[test]
 fn a_request_over_an_old_beacon_is_refused() {
-    let Some(library) = libfaketime() else { return };
-    let mut cluster = Cluster::plan(&ClusterSpec::default()).unwrap();
-    // All nodes read how far their clocks are ahead from one file.
-    let clock = cluster.dir().join("clock");
-    let ahead = |seconds: u32| std::fs::write(&clock, format!("+{seconds}\n")).unwrap();
-    ahead(0);
-    let file = clock.display().to_string();
-    let faked = [
-        ("LD_PRELOAD", library),
-        ("FAKETIME_TIMESTAMP_FILE", file.as_str()),
-        ("FAKETIME_NO_CACHE", "1"),
-        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-    ];
+    let mut cluster = Cluster::plan(&ClusterSpec::prf_only()).unwrap();
+    let Some(clock) = NodeClock::new(cluster.dir()) else { return };
     for node in cluster.nodes() {
-        node.environment = faked.map(|(key, value)| (key.to_owned(), value.to_owned())).to_vec();
+        node.environment = clock.environment();
     }
     cluster.start_all().unwrap();
     cluster.init().unwrap();
@@ -195,7 +208,7 @@ fn a_request_over_an_old_beacon_is_refused() {
 
     // Time passes: less than the skew that nodes bear at once, and a new leader's beacon makes it log time.
     for seconds in [80, 160] {
-        ahead(seconds);
+        clock.set_ahead(seconds);
         let leader = cluster.leader().unwrap();
         cluster.node(leader).terminate(ENDING).unwrap();
         cluster.start_all().unwrap();
@@ -224,14 +237,4 @@ fn a_request_over_an_old_beacon_is_refused() {
     assert_eq!(refusal.code, RefusalCode::BeaconStale, "{refusal}");
     assert!(retried.receipt.record.pos > served.receipt.record.pos);
     audit_verifies(&mut cluster);
-}
-
-/// The library that shifts a process's clock; without it a test is skipped.
-pub(crate) fn libfaketime() -> Option<&'static str> {
-    let places = ["/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1", "/usr/lib/aarch64-linux-gnu/faketime/libfaketime.so.1"];
-    let found = places.into_iter().find(|path| std::path::Path::new(path).exists());
-    if found.is_none() {
-        println!("skipped: libfaketime is not installed (`cargo xtask setup` installs it)");
-    }
-    found
 }

@@ -12,6 +12,7 @@ use dstack_processes::{Cluster, ClusterSpec, FORMING, MachineKind, until};
 use dstack_protocol::rpc::PATH_GOVERNANCE;
 use tokio::net::{TcpSocket, TcpStream};
 
+use crate::scenarios::{steady, unexpected};
 use crate::workload::{Workload, check_values, key_requests, registered, runtime};
 
 /// Flooding processes.
@@ -60,7 +61,7 @@ fn start(target: SocketAddr, network: u8) -> Child {
 
 #[test]
 fn a_flood_of_connections_is_bounded_and_peers_are_served() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&steady(ClusterSpec::prf_only())).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
@@ -99,15 +100,19 @@ fn a_flood_of_connections_is_bounded_and_peers_are_served() {
     assert_eq!(check_values(&runtime.block_on(web.keys(&url))), keys);
 }
 
-#[test]
-fn stalled_bodies_of_many_sources_do_not_block_a_revocation() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
-    for (measurement, sources, bytes) in [("01", 3, 99), ("02", 16, 99), ("03", 16, 500_000)] {
-        let began = Instant::now();
-        let _stalled = [1, 2, 3].map(|seat| stalled_posts(cluster.node(seat).address, PATH_GOVERNANCE, sources, bytes).unwrap());
-        let revoked = cluster.policy("revoke").unwrap().args(["--measurement", &measurement.repeat(32)]).output().unwrap();
-        let output = format!("{}{}", String::from_utf8_lossy(&revoked.stdout), String::from_utf8_lossy(&revoked.stderr));
-        assert!(revoked.status.success() && output.contains("state=applied"), "{sources} sources, {bytes} bytes: {output}");
-        assert!(began.elapsed() < Duration::from_secs(20), "the stalled bodies timed out first");
+pub(crate) fn stalled_bodies_of_many_sources_do_not_block_a_revocation(cluster: &mut Cluster) {
+    /// A node gives up on a body after this time, so a slower round shows nothing, and is repeated.
+    const BODY_TIMEOUT: Duration = Duration::from_secs(20);
+    let mut measurements = (1..=u8::MAX).map(|byte| hex::encode([byte; 32]));
+    for (sources, bytes) in [(3, 99), (16, 99), (16, 500_000)] {
+        until("a revocation before the stalled bodies time out", 2 * FORMING, || {
+            let began = Instant::now();
+            let _stalled = [1, 2, 3].map(|seat| stalled_posts(cluster.node(seat).address, PATH_GOVERNANCE, sources, bytes).unwrap());
+            let revoked = cluster.policy("revoke")?.args(["--measurement", &measurements.next().unwrap()]).output().unwrap();
+            let output = format!("{}{}", String::from_utf8_lossy(&revoked.stdout), String::from_utf8_lossy(&revoked.stderr));
+            assert!(revoked.status.success() && output.contains("state=applied"), "{sources} sources, {bytes} bytes: {output}");
+            if began.elapsed() < BODY_TIMEOUT { Ok(()) } else { Err(unexpected(format!("{sources} sources, {bytes} bytes"))) }
+        })
+        .unwrap();
     }
 }

@@ -8,7 +8,7 @@ use dstack_processes::process::{outcome, run};
 use dstack_processes::{Agent, AgentSpec, App, Cluster, ClusterSpec, ENDING, FORMING, MachineKind};
 use dstack_protocol::release::WANTS_CURRENT;
 use dstack_protocol::{Generation, RefusalCode};
-use dstack_test_cluster::load::{Load, await_all, await_epoch_after};
+use dstack_traffic::load::{Load, await_all, await_epoch_after};
 use serde_json::{Value, json};
 
 use crate::dstack::{Guests, csr, permitted, soon, spec};

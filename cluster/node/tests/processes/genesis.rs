@@ -13,17 +13,13 @@ use serde_json::Value;
 use crate::releases::audit_verifies;
 use crate::workload::{Workload, check_values, registered, runtime};
 
-#[test]
-fn three_nodes_form_and_print_one_pin() {
-    let mut cluster = Cluster::plan(&ClusterSpec::default()).unwrap();
+pub(crate) fn three_nodes_form_and_print_one_pin(cluster: &mut Cluster) {
     let config = cluster.node(1).config();
     let effective =
         run(Command::new(cluster.binaries.path("dstack-kms").unwrap()).arg("--config").arg(&config).arg("--check-config")).unwrap();
     assert!(effective.contains("seat = 1") && effective.contains("redb"), "{effective}");
 
-    cluster.start_all().unwrap();
-    let pin: Value = serde_json::from_slice(&std::fs::read(cluster.init().unwrap()).unwrap()).unwrap();
-    cluster.wait_ready(FORMING).unwrap();
+    let pin: Value = serde_json::from_slice(&std::fs::read(cluster.pin().unwrap()).unwrap()).unwrap();
     assert_eq!(pin["cluster_id"], cluster.cluster_id);
     assert_eq!(pin["generation"], 0);
     let leader = cluster.leader().unwrap();
@@ -46,14 +42,13 @@ fn three_nodes_form_and_print_one_pin() {
 
     // Another question, the same pin: it is the root's, not a run's.
     let mut again = cluster.dstack().unwrap();
-    again.args(["cluster", "init", "--timeout", "20s", "--genesis"]).arg(cluster.genesis());
+    again.args(["cluster", "init", "--genesis"]).arg(cluster.genesis());
     assert_eq!(serde_json::from_str::<Value>(&run(&mut again).unwrap()).unwrap(), pin);
-    audit_verifies(&mut cluster);
 }
 
 #[test]
 fn five_nodes_serve_with_two_of_them_dead() {
-    let mut cluster = Cluster::start(&ClusterSpec { nodes: 5, ..ClusterSpec::default() }).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec { nodes: 5, ..ClusterSpec::prf_only() }).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
@@ -69,7 +64,7 @@ fn five_nodes_serve_with_two_of_them_dead() {
 
 #[test]
 fn nitro_nodes_form_as_well() {
-    let mut cluster = Cluster::start(&ClusterSpec { kind: MachineKind::Nitro, ..ClusterSpec::default() }).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec { kind: MachineKind::Nitro, ..ClusterSpec::prf_only() }).unwrap();
     let app = registered(&cluster, "signer", MachineKind::Nitro);
     let signer = Workload::boot(&cluster, "signer", &app);
     let runtime = runtime();
@@ -80,7 +75,7 @@ fn nitro_nodes_form_as_well() {
 
 #[test]
 fn a_single_node_runs_raft_and_has_no_root() {
-    let mut cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::default() }).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::prf_only() }).unwrap();
     let status = cluster.node(1).status().unwrap();
     assert_eq!((&status["state"]["pk_prf"], &status["share"]), (&Value::Null, &Value::Null));
     assert_eq!(status["raft"]["voters"], serde_json::json!([1]));
@@ -112,7 +107,7 @@ fn a_single_node_runs_raft_and_has_no_root() {
 
 #[test]
 fn a_node_with_another_binary_is_not_admitted() {
-    let mut cluster = Cluster::plan(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::plan(&ClusterSpec::prf_only()).unwrap();
     let right = cluster.node(3).program.clone();
     let modified = modified_binary(cluster.dir());
     cluster.node(3).program.clone_from(&modified);

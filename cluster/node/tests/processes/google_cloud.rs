@@ -8,7 +8,7 @@ use crate::releases::audit_verifies;
 
 #[test]
 fn an_instance_keeps_its_seat_on_another_host_unless_that_host_fills_one() {
-    let mut cluster = Cluster::start(&ClusterSpec { kind: MachineKind::GcpTdx, ..ClusterSpec::default() }).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec { kind: MachineKind::GcpTdx, ..ClusterSpec::prf_only() }).unwrap();
     let leader = cluster.leader().unwrap();
     let seat = leader % 3 + 1;
 

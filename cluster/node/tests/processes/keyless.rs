@@ -1,21 +1,16 @@
 //! Tests of nodes that cannot seal, as on plain TDX, GCP and AWS (threshold.md §6).
 
-use std::time::Duration;
-
-use dstack_processes::{Cluster, ClusterError, ClusterSpec, Device, FORMING, Machine, MachineKind, until};
+use dstack_processes::{Cluster, ClusterSpec, Device, FORMING, Machine, MachineKind, until};
 use dstack_protocol::RefusalCode;
 use dstack_protocol::rpc::PATH_GENESIS_ATTESTATION;
 
 use crate::releases::audit_verifies;
+use crate::scenarios::unexpected;
 use crate::workload::{Workload, check_values, get, refusal, registered, runtime};
-
-fn unexpected(got: impl ToString) -> ClusterError {
-    ClusterError::Unexpected { from: "node".to_owned(), got: got.to_string() }
-}
 
 #[test]
 fn a_node_without_a_platform_key_starts_empty_and_votes_only_after_its_peers_confirmed_it() {
-    let mut cluster = Cluster::start(&ClusterSpec { platform_key: false, ..ClusterSpec::default() }).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec { platform_key: false, ..ClusterSpec::prf_only() }).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
@@ -34,17 +29,13 @@ fn a_node_without_a_platform_key_starts_empty_and_votes_only_after_its_peers_con
     assert_eq!(check_values(&runtime.block_on(web.keys(&cluster.kms_urls()))), keys);
     cluster.node(leader).pause().unwrap();
     cluster.node(lost).start().unwrap();
-    until("its vote to be asked for and refused", FORMING, || {
-        let abstained = cluster
-            .node(lost)
-            .metrics()?
-            .lines()
-            .any(|line| line.starts_with("kms_raft_rpc_refused_total") && line.contains("raft.abstaining") && !line.ends_with(" 0"));
-        if abstained { Ok(()) } else { Err(unexpected("no vote was asked for yet")) }
+    until("its vote to be refused in several elections", FORMING, || {
+        let metrics = cluster.node(lost).metrics()?;
+        let line = metrics.lines().find(|line| line.starts_with("kms_raft_rpc_refused_total") && line.contains("raft.abstaining"));
+        let refused = line.and_then(|line| line.rsplit(' ').next()?.parse::<u32>().ok());
+        if refused >= Some(3) { Ok(()) } else { Err(unexpected(format!("{refused:?} refusals"))) }
     })
     .unwrap();
-    // Several elections long.
-    std::thread::sleep(Duration::from_secs(3));
     let status = cluster.node(lost).status().unwrap();
     assert_eq!(status["raft"]["votes"], false, "{status}");
     assert!(status["raft"]["voting"].as_str().unwrap().contains("asks the others"), "{status}");

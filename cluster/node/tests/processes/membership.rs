@@ -6,7 +6,7 @@ use dstack_client::Settings;
 use dstack_processes::process::outcome;
 use dstack_processes::{Cluster, ClusterError, ClusterSpec, MachineKind, SETTLING, until};
 use dstack_protocol::RefusalCode;
-use dstack_test_cluster::load::Load;
+use dstack_traffic::load::Load;
 use serde_json::{Value, json};
 
 use crate::releases::audited;
@@ -36,7 +36,7 @@ fn is_stalled(status: &Value) -> bool {
 /// A spare stays in the stage that a joining node passes through: it has the log, and is not admitted.
 #[test]
 fn a_node_that_is_not_admitted_sends_guests_to_other_nodes() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec::prf_only()).unwrap();
     let guest = Workload::boot(&cluster, "signer", &registered(&cluster, "signer", MachineKind::Nitro));
     let spare = cluster.add_node(true).unwrap();
     cluster.node(spare).start().unwrap();

@@ -33,7 +33,7 @@ fn assert_revoked(cluster: &mut Cluster, seats: &[u16], guest: &Workload) {
 fn an_old_disk_undoes_no_revocation_and_a_missing_node_takes_the_operators() {
     // An audit log that begins with a snapshot cannot be verified.
     let more_config = "log_kept_entries = 1000000\n".to_owned();
-    let mut cluster = Cluster::start(&ClusterSpec { operators: 3, approvals: 2, more_config, ..ClusterSpec::default() }).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec { operators: 3, approvals: 2, more_config, ..ClusterSpec::prf_only() }).unwrap();
     let revoked_app = registered(&cluster, "web", MachineKind::Tdx);
     let revoked = Workload::boot(&cluster, "web", &revoked_app);
     let honest = Workload::boot(&cluster, "signer", &registered(&cluster, "signer", MachineKind::Nitro));

@@ -7,16 +7,13 @@ use std::time::{Duration, Instant};
 
 use dstack_fixtures::raw_tls;
 use dstack_processes::process::{outcome, run};
-use dstack_processes::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, Hosts, MachineKind, until};
-use dstack_test_cluster::load::{await_epoch_after, await_text};
+use dstack_processes::{Cluster, ClusterSpec, ENDING, FORMING, Hosts, MachineKind, until};
+use dstack_traffic::load::{await_epoch_after, await_text};
 
-use crate::faults::libfaketime;
+use crate::clock::NodeClock;
 use crate::releases::{audit_verifies, audited};
+use crate::scenarios::unexpected;
 use crate::workload::{Workload, check_values, key_requests, registered, runtime};
-
-fn unexpected(got: impl ToString) -> ClusterError {
-    ClusterError::Unexpected { from: "nodes".to_owned(), got: got.to_string() }
-}
 
 /// Index by which the log knows a seat, as node 1 sees it.
 fn index_of(cluster: &mut Cluster, seat: u16) -> u64 {
@@ -41,7 +38,7 @@ fn replace(folder: &Path, by: &Path) {
 
 #[test]
 fn one_start_on_an_empty_folder_costs_no_share() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec::prf_only()).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
@@ -100,11 +97,11 @@ fn one_start_on_an_empty_folder_costs_no_share() {
     let refused = cluster.node(3).check_ready().unwrap_err().to_string();
     assert!(refused.contains("earlier life of seat 3"), "{refused}");
     let size = |cluster: &mut Cluster| cluster.node(1).status().unwrap()["state"]["size"].as_u64().unwrap();
-    let before = size(&mut cluster);
-    // Wait for twenty polls.
+    let (began, before) = (Instant::now(), size(&mut cluster));
+    // No event shows that a node has given up, so the log is watched for twenty of its polls. Beacons come every 30 s.
     std::thread::sleep(Duration::from_secs(5));
     let grown = size(&mut cluster) - before;
-    assert!(grown <= 2, "{grown} records in 5 s: more than beacons");
+    assert!(grown <= 2 + began.elapsed().as_secs() / 30, "{grown} records in {:?}: more than beacons", began.elapsed());
     let urls = format!("{},{}", cluster.node(1).url(), cluster.node(2).url());
     assert_eq!(check_values(&runtime.block_on(web.keys(&urls))), keys);
     audit_verifies(&mut cluster);
@@ -112,13 +109,13 @@ fn one_start_on_an_empty_folder_costs_no_share() {
 
 #[test]
 fn the_folder_of_another_cluster_or_seat_is_refused_in_one_sentence() {
-    let mut cluster = Cluster::plan(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::plan(&ClusterSpec::prf_only()).unwrap();
     cluster.start_all().unwrap();
     until("all nodes to listen", FORMING, || cluster.nodes().iter_mut().try_for_each(|node| node.status().map(drop))).unwrap();
     cluster.terminate_all().unwrap();
     let data = cluster.node(3).data_dir();
     let of_seat_2 = cluster.node(2).data_dir();
-    let mut other = Cluster::plan(&ClusterSpec::default()).unwrap();
+    let mut other = Cluster::plan(&ClusterSpec::prf_only()).unwrap();
     other.start_all().unwrap();
     until("the other cluster to listen", FORMING, || other.nodes().iter_mut().try_for_each(|node| node.status().map(drop))).unwrap();
     other.terminate_all().unwrap();
@@ -138,7 +135,7 @@ fn peers_are_found_by_name_wherever_they_are_and_missed_where_they_are_not() {
     if !Hosts::possible() {
         return println!("skipped: this process may not mount");
     }
-    let mut cluster = Cluster::plan(&ClusterSpec { host_names: true, ..ClusterSpec::default() }).unwrap();
+    let mut cluster = Cluster::plan(&ClusterSpec { host_names: true, ..ClusterSpec::prf_only() }).unwrap();
     let hosts = cluster.hosts.clone().unwrap();
     // Nodes listen on IPv4 alone; what their names lead to first is another matter.
     hosts.set(&[(1, "::1"), (1, "127.0.0.1"), (2, "::1"), (2, "127.0.0.1"), (3, "127.0.0.1")]).unwrap();
@@ -161,7 +158,7 @@ fn peers_are_found_by_name_wherever_they_are_and_missed_where_they_are_not() {
     cluster.node(3).reconfigure(&format!("\"{address}\""), &format!("\"127.0.0.13:{}\"", address.port())).unwrap();
     cluster.node(3).start().unwrap();
     hosts.set(&[(1, "127.0.0.1"), (2, "127.0.0.1"), (3, "127.0.0.13")]).unwrap();
-    cluster.wait_ready(Duration::from_secs(20)).unwrap();
+    cluster.wait_ready(FORMING).unwrap();
     // It is needed now.
     cluster.node(2).terminate(ENDING).unwrap();
     cluster.wait_ready(FORMING).unwrap();
@@ -169,7 +166,7 @@ fn peers_are_found_by_name_wherever_they_are_and_missed_where_they_are_not() {
 
 #[test]
 fn a_leader_that_nobody_reaches_hands_over_and_says_why() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec::prf_only()).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
@@ -223,20 +220,10 @@ fn a_leader_that_nobody_reaches_hands_over_and_says_why() {
 
 #[test]
 fn a_certificate_from_the_future_is_replaced() {
-    let Some(library) = libfaketime() else { return };
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec::prf_only()).unwrap();
     cluster.node(3).terminate(ENDING).unwrap();
-    let clock = cluster.dir().join("clock");
-    let ahead = |seconds: u32| std::fs::write(&clock, format!("+{seconds}\n")).unwrap();
-    ahead(0);
-    let file = clock.display().to_string();
-    let faked = [
-        ("LD_PRELOAD", library),
-        ("FAKETIME_TIMESTAMP_FILE", file.as_str()),
-        ("FAKETIME_NO_CACHE", "1"),
-        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-    ];
-    cluster.node(3).environment = faked.map(|(key, value)| (key.to_owned(), value.to_owned())).to_vec();
+    let Some(clock) = NodeClock::new(cluster.dir()) else { return };
+    cluster.node(3).environment = clock.environment();
     cluster.node(3).start().unwrap();
     cluster.wait_ready(FORMING).unwrap();
     let rotations = |cluster: &mut Cluster, wanted: usize| {
@@ -246,9 +233,9 @@ fn a_certificate_from_the_future_is_replaced() {
         })
         .unwrap()
     };
-    ahead(31_536_000);
+    clock.set_ahead(31_536_000);
     let made = rotations(&mut cluster, 1);
-    ahead(0);
+    clock.set_ahead(0);
     rotations(&mut cluster, made + 1);
     // The others take the new one: with node 1 stopped it is needed, whoever leads.
     cluster.wait_ready(FORMING).unwrap();
@@ -259,7 +246,7 @@ fn a_certificate_from_the_future_is_replaced() {
 #[test]
 fn a_node_that_came_back_by_a_snapshot_survives_being_killed_twice() {
     let more_config = "checkpoint_every_entries = 100\nlog_kept_entries = 5\n".to_owned();
-    let mut cluster = Cluster::start(&ClusterSpec { more_config, ..ClusterSpec::default() }).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec { more_config, ..ClusterSpec::prf_only() }).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
@@ -321,13 +308,14 @@ fn guests_behind_a_load_balancer_do_not_share_one_address() {
         if status["dstack"]["serves"] == true { Ok(()) } else { Err(unexpected(status)) }
     })
     .unwrap();
-    // One guest begins 40 requests and ends none: what it holds up is its own.
-    let held: Vec<_> = (0..40).map(|_| through_balancer(address, "203.0.113.7", "{")).collect();
-    let began = Instant::now();
-    let mut answer = String::new();
-    // The server may end without a TLS alert.
-    let _ = through_balancer(address, "203.0.113.8", "{}").read_to_string(&mut answer);
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("ca_cert"), "{answer}");
-    assert!(began.elapsed() < Duration::from_secs(10), "waited {:?} for another guest's requests", began.elapsed());
-    drop(held);
+    // One guest begins 40 requests and ends none: what it holds up is its own. A slow round shows nothing, because they time out.
+    until("an answer beside another guest's requests", FORMING, || {
+        let _held: Vec<_> = (0..40).map(|_| through_balancer(address, "203.0.113.7", "{")).collect();
+        let (began, mut answer) = (Instant::now(), String::new());
+        // The server may end without a TLS alert.
+        let _ = through_balancer(address, "203.0.113.8", "{}").read_to_string(&mut answer);
+        assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("ca_cert"), "{answer}");
+        if began.elapsed() < Duration::from_secs(10) { Ok(()) } else { Err(unexpected(format!("after {:?}", began.elapsed()))) }
+    })
+    .unwrap();
 }

@@ -7,8 +7,8 @@ use dstack_processes::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind,
 use dstack_protocol::rpc::{PATH_STATUS, PATH_STEP_DOWN};
 use dstack_protocol::step_down::StepDown;
 use dstack_protocol::{ClusterId, RefusalCode, Seat, Wire as _};
-use dstack_test_cluster::load::await_text;
 use dstack_threshold::node_key::NodeKey;
+use dstack_traffic::load::await_text;
 use serde_json::Value;
 
 use crate::workload::{Workload, get, post, refusal, registered, runtime};
@@ -35,7 +35,7 @@ fn shows(mut command: Command, code: i32, parts: &[&str]) -> String {
 
 #[test]
 fn an_operator_sees_the_cluster_at_a_glance_and_nothing_waits_in_silence() {
-    let mut cluster = Cluster::plan(&ClusterSpec { more_config: "region = 'europe-west4'".to_owned(), ..ClusterSpec::default() }).unwrap();
+    let mut cluster = Cluster::plan(&ClusterSpec { more_config: "region = 'europe-west4'".to_owned(), ..ClusterSpec::prf_only() }).unwrap();
     a_configuration_is_checked_with_its_files(&mut cluster);
     the_context_names_the_cluster(&cluster);
     shows(dstack(&cluster, "cluster init --timeout 2s"), 3, &["waiting for the key generation; 0 of 3 nodes answer", "has not formed"]);

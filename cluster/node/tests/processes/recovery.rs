@@ -77,7 +77,9 @@ fn assert_same_pin(cluster: &Cluster) {
 
 #[test]
 fn one_disk_and_each_three_of_five_custodians_bring_everything_back() {
-    let (mut cluster, runtime) = (Cluster::start(&keyless(&["web", "revoked", "late", "agent"])).unwrap(), runtime());
+    // The next test recovers the signing roots too.
+    let spec = ClusterSpec { ca_algorithm: "none", ..keyless(&["web", "revoked", "late", "agent"]) };
+    let (mut cluster, runtime) = (Cluster::start(&spec).unwrap(), runtime());
     let apps = ["web", "revoked", "late"].map(|name| registered(&cluster, name, MachineKind::Tdx));
     let [web, revoked, late] = apps.each_ref().map(|app| Workload::boot(&cluster, &app.name, app));
     // One client lives through all recoveries.

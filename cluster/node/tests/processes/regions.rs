@@ -2,11 +2,11 @@
 
 use dstack_processes::process::run;
 use dstack_processes::{Cluster, ClusterError, ClusterSpec, FORMING, until};
-use dstack_test_cluster::load::{Load, await_all};
+use dstack_traffic::load::{Load, await_all};
 
 #[test]
 fn the_leader_moves_to_the_region_that_gets_the_requests() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec::prf_only()).unwrap();
     for seat in ["1", "2", "3"] {
         run(cluster.roster_command("set").unwrap().args([seat, "--region", &format!("region-{seat}")])).unwrap();
     }

@@ -6,11 +6,12 @@ use dstack_processes::process::{outcome, run};
 use dstack_processes::{Cluster, ClusterSpec, ENDING, FORMING, MachineKind, until};
 use dstack_protocol::RefusalCode;
 
+use crate::dstack::soon;
 use crate::workload::{Workload, check_values, compose_file, registered, runtime};
 
 #[test]
 fn keys_are_the_same_everywhere_and_after_the_death_of_the_leader() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec::prf_only()).unwrap();
     let runtime = runtime();
     let web = registered(&cluster, "web", MachineKind::Tdx);
     let signer = registered(&cluster, "signer", MachineKind::Nitro);
@@ -71,7 +72,7 @@ fn keys_survive_a_restart_of_all_nodes() {
 
 #[test]
 fn sled_serves_and_restarts_as_well() {
-    let mut cluster = Cluster::start(&ClusterSpec { engine: "sled", ..ClusterSpec::default() }).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec { engine: "sled", ..ClusterSpec::prf_only() }).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
@@ -84,23 +85,21 @@ fn sled_serves_and_restarts_as_well() {
     audit_verifies(&mut cluster);
 }
 
-#[test]
-fn refuses_other_code_unknown_apps_and_revoked_ones() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+pub(crate) fn refuses_other_code_unknown_apps_and_revoked_ones(cluster: &mut Cluster) {
     let (runtime, urls) = (runtime(), cluster.kms_urls());
-    let app = registered(&cluster, "web", MachineKind::Tdx);
-    let web = Workload::boot(&cluster, "web", &app);
+    let app = registered(cluster, "revoked", MachineKind::Tdx);
+    let web = Workload::boot(cluster, "web", &app);
     let keys = check_values(&runtime.block_on(web.keys(&urls)));
 
     // The same app id, one byte of the compose file changed.
     let changed = cluster.measure("web2", &compose_file(cluster.dir(), "web2", "alpine:4"), MachineKind::Tdx).unwrap();
-    let modified = Workload::boot_document(&cluster, "web", &std::fs::read(&changed.compose).unwrap(), &app.app_id);
+    let modified = Workload::boot_document(cluster, "web", &std::fs::read(&changed.compose).unwrap(), &app.app_id);
     let refusal = runtime.block_on(modified.refusal(&urls));
     assert_eq!(refusal.code, RefusalCode::ComposeNotAllowed);
     assert!(refusal.got.contains(&changed.compose_hash), "{refusal}");
 
     // Its own app id, which nobody registered.
-    let unknown = Workload::boot(&cluster, "web", &changed);
+    let unknown = Workload::boot(cluster, "web", &changed);
     assert_eq!(runtime.block_on(unknown.refusal(&urls)).code, RefusalCode::AppUnknown);
 
     // Operators allow it: the same keys, for they belong to the app, not to its code.
@@ -115,15 +114,13 @@ fn refuses_other_code_unknown_apps_and_revoked_ones() {
     }
     let explained = run(cluster.dstack().unwrap().args(["explain", "APP_REVOKED"])).unwrap();
     assert!(explained.contains("undo the revocation"), "{explained}");
-    audit_verifies(&mut cluster);
 }
 
-#[test]
-fn a_retried_request_is_recorded_once() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+pub(crate) fn a_retried_request_is_recorded_once(cluster: &mut Cluster) {
     let runtime = runtime();
-    let app = registered(&cluster, "web", MachineKind::Tdx);
-    let web = Workload::boot(&cluster, "web", &app);
+    let app = registered(cluster, "retried", MachineKind::Tdx);
+    let web = Workload::boot(cluster, "web", &app);
+    let before = intents(cluster, 1);
     let addresses: Vec<_> = cluster.nodes().iter().map(|node| node.address).collect();
 
     let positions = runtime.block_on(async {
@@ -141,10 +138,7 @@ fn a_retried_request_is_recorded_once() {
         positions
     });
     assert!(positions.iter().all(|pos| pos == &positions[0]), "{positions:?}");
-    audit_verifies(&mut cluster);
-    for seat in 1..=3 {
-        assert_eq!(intents(&mut cluster, seat), (1, 0), "node {seat}");
-    }
+    assert_one_more_intent(cluster, before);
 }
 
 /// Intents of client mode in a node's log: applied and rejected. The cluster makes intents of its own, for the env keys of registered apps.
@@ -152,6 +146,14 @@ pub(crate) fn intents(cluster: &mut Cluster, seat: u16) -> (u64, u64) {
     let report = audited(cluster, seat);
     let count = |outcome: &str| report["intents"]["client"][outcome].as_u64().unwrap_or(0);
     (count("applied"), count("rejected"))
+}
+
+/// Waits until every node has recorded a release since `before`, and asserts that this is the only new intent.
+pub(crate) fn assert_one_more_intent(cluster: &mut Cluster, before: (u64, u64)) {
+    for seat in 1..=3 {
+        let after = soon("the intent", || Some(intents(cluster, seat)).filter(|after| after.0 > before.0).ok_or_else(String::new));
+        assert_eq!(after, (before.0 + 1, before.1), "node {seat}");
+    }
 }
 
 /// The output of a successful `dstack audit verify` on a node's log.

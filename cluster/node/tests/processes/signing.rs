@@ -1,9 +1,11 @@
 //! Tests of threshold signatures: the root CA certificate, pairwise setup, and apps' key claims.
 
+use std::process::Command;
+
 use dstack_certificates::identity::{recover, verify};
 use dstack_processes::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until};
 use dstack_protocol::release::KeyClass;
-use dstack_protocol::rpc::PATH_APP_KEY;
+use dstack_protocol::rpc::{PATH_APP_KEY, PATH_GENESIS_ATTESTATION, PATH_ROOT_CA};
 use dstack_protocol::sign::AppPkClaim;
 use dstack_protocol::{AppId, ClusterId, Generation, RefusalCode, Wire as _};
 use dstack_ratls::client::ClientConnection;
@@ -12,8 +14,9 @@ use k256::ecdsa::signature::hazmat::PrehashSigner as _;
 use k256::ecdsa::{Signature, SigningKey};
 use serde_json::{Value, json};
 
+use crate::recovery::refuses;
 use crate::releases::audit_verifies;
-use crate::workload::{Workload, key_request, post, refusal, registered, runtime};
+use crate::workload::{Workload, get, key_request, post, refusal, registered, runtime};
 
 /// Waits until a node's status is as wanted.
 fn until_status(cluster: &mut Cluster, seat: u16, what: &str, wanted: impl Fn(&Value) -> bool) {
@@ -29,18 +32,41 @@ fn signs(status: &Value) -> bool {
     ["ca", "id"].into_iter().all(|root| status["shares"][root]["signs"] == true) && status["shares"]["id"]["pairs_missing"] == json!([])
 }
 
-#[test]
-fn the_root_certificate_is_signed_after_genesis() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+pub(crate) fn the_root_certificate_is_signed_after_genesis(cluster: &mut Cluster) {
     for seat in 1..=3 {
-        until_status(&mut cluster, seat, "the root's certificate", |status| status["state"]["root_certificate"] == true);
+        until_status(cluster, seat, "the root's certificate", |status| status["state"]["root_certificate"] == true);
+        until_status(cluster, seat, "roots that sign", signs);
         let status = cluster.node(seat).status().unwrap();
-        assert!(signs(&status), "{status}");
         for root in ["ca", "id"] {
             assert_eq!(status["shares"][root]["expelled"], json!([]));
         }
         assert_eq!(status["state"]["signatures_asked"], 0);
     }
+}
+
+pub(crate) fn a_cluster_without_signing_roots_refuses_to_sign(cluster: &mut Cluster) {
+    let pin: Value = serde_json::from_slice(&std::fs::read(cluster.pin().unwrap()).unwrap()).unwrap();
+    assert!(pin.as_object().unwrap().keys().eq(["cluster_id", "pk_prf", "generation"]), "{pin}");
+    let guest = Workload::boot(cluster, "web", &registered(cluster, "unsigned", MachineKind::Tdx));
+    runtime().block_on(async {
+        let connection = guest.anonymous(cluster.node(1).address).await;
+        for path in [PATH_ROOT_CA.to_owned(), format!("{PATH_GENESIS_ATTESTATION}/ca"), format!("{PATH_GENESIS_ATTESTATION}/id")] {
+            assert_eq!(refusal(&get(&connection, &path).await.1).code, RefusalCode::RootNotPlanned, "{path}");
+        }
+        let key = Locked::new(Secret::take(&mut [0x33; 32]));
+        let error = guest.client(&cluster.kms_urls()).app_key_signature(&guest.app_id, &key).await.unwrap_err();
+        assert_eq!((error.code(), error.retryable()), ("ROOT_NOT_PLANNED", false), "{error}");
+    });
+    for seat in 1..=3 {
+        until_status(cluster, seat, "a holder", |status| status["role"] == "holder");
+        let state = cluster.node(seat).status().unwrap()["state"].take();
+        assert!(state["ca_pub"].is_null() && state["id_pub"].is_null(), "{state}");
+    }
+
+    let mut check = Command::new(cluster.binaries.path("dstack-kms").unwrap());
+    check.arg("--check-config").arg("--config").arg(cluster.node(1).config());
+    check.env("DSTACK_KMS__DSTACK__LISTEN", "127.0.0.1:0").env("DSTACK_KMS__DSTACK__HOSTS", "['kms.test']");
+    refuses(&mut check, &["section [dstack]", "ROOT_NOT_PLANNED"]);
 }
 
 /// The app's key class k256, and the identity's signature over it as those nodes make it.
@@ -105,13 +131,11 @@ async fn say(connection: &ClientConnection, body: Vec<u8>) -> Result<Vec<u8>, (R
     Err((refusal.code, refusal.retry_after_ms))
 }
 
-#[test]
-fn a_claim_to_an_apps_key_is_judged_before_anything_is_recorded_and_has_a_rate() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
-    (1..=3).for_each(|seat| until_status(&mut cluster, seat, "roots that sign", signs));
-    until_status(&mut cluster, 1, "the root's certificate", |status| status["state"]["root_certificate"] == true);
-    let app = registered(&cluster, "web", MachineKind::Tdx);
-    let guest = Workload::boot(&cluster, "web", &app);
+pub(crate) fn a_claim_to_an_apps_key_is_judged_before_anything_is_recorded_and_has_a_rate(cluster: &mut Cluster) {
+    (1..=3).for_each(|seat| until_status(cluster, seat, "roots that sign", signs));
+    until_status(cluster, 1, "the root's certificate", |status| status["state"]["root_certificate"] == true);
+    let app = registered(cluster, "web", MachineKind::Tdx);
+    let guest = Workload::boot(cluster, "web", &app);
     let address = cluster.node(1).address;
     let rows = |cluster: &mut Cluster| {
         let state = cluster.node(1).status().unwrap()["state"].clone();
@@ -130,7 +154,7 @@ fn a_claim_to_an_apps_key_is_judged_before_anything_is_recorded_and_has_a_rate()
         claim.evidence = guest.evidence(claim.report_data(cluster_id)).unwrap();
         claim
     };
-    let before = rows(&mut cluster);
+    let before = rows(cluster);
     runtime.block_on(async {
         let beacon = guest.beacon(address).await;
         let connection = guest.anonymous(address).await;
@@ -154,7 +178,7 @@ fn a_claim_to_an_apps_key_is_judged_before_anything_is_recorded_and_has_a_rate()
         let broken = AppPkClaim { evidence: vec![3; 5000], ..right.clone() };
         assert!(said(&broken).await.is_err());
     });
-    assert_eq!(rows(&mut cluster), before, "none of it came into the log");
+    assert_eq!(rows(cluster), before, "none of it came into the log");
 
     let by = runtime.block_on(async {
         let beacon = guest.beacon(address).await;
@@ -185,5 +209,4 @@ fn a_claim_to_an_apps_key_is_judged_before_anything_is_recorded_and_has_a_rate()
         by
     });
     assert_eq!(hex::encode(by), cluster.node(1).status().unwrap()["state"]["id_pub"].as_str().unwrap());
-    audit_verifies(&mut cluster);
 }

@@ -38,14 +38,8 @@ fn an_operator_does_every_task_in_a_cluster_made_by_hand() {
     );
 }
 
-#[test]
-fn an_empty_chain_gets_a_governed_app() {
-    let Some(_turn) = dstack_anvil::kit().and_then(|_| turn()) else { return };
-    pages::follow_pages(&["test-cluster.md", "governance.md"], tempfile::tempdir().unwrap().path(), &[]);
-}
-
 /// The pages name their ports, so runs on one machine take turns.
-fn turn() -> Option<UdpSocket> {
+pub(crate) fn turn() -> Option<UdpSocket> {
     let pause = |_: &std::io::Error| std::thread::sleep(std::time::Duration::from_secs(1));
     std::iter::repeat_with(|| UdpSocket::bind("127.0.0.1:7201").inspect_err(pause)).find_map(Result::ok)
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use dstack_processes::process::{outcome, run};
 use dstack_processes::{Cluster, ClusterSpec, ENDING, FORMING, MachineKind, until};
-use dstack_test_cluster::load::await_text;
+use dstack_traffic::load::await_text;
 
 use crate::workload::{Workload, check_values, registered, runtime};
 
@@ -41,7 +41,7 @@ fn restart_with_broken_disk(cluster: &mut Cluster, seat: u16) -> PathBuf {
 
 #[test]
 fn may_stop_counts_machines_that_answer_now_and_a_refresh_outlives_its_command() {
-    let mut cluster = Cluster::start(&ClusterSpec { approvals: 2, timelock_s: 3600, ..ClusterSpec::default() }).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec { approvals: 2, timelock_s: 3600, ..ClusterSpec::prf_only() }).unwrap();
     check(&cluster, "may-stop 1 --wait 60s", 0, "may_stop=yes\nmargin_after=0");
     check(&cluster, "may-stop 4", 2, "no seat 4");
     let port = cluster.node(2).address.port();
@@ -71,7 +71,7 @@ fn may_stop_counts_machines_that_answer_now_and_a_refresh_outlives_its_command()
 
 #[test]
 fn sigterm_waits_for_a_repair_that_can_happen_and_a_second_signal_ends_the_wait() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec::prf_only()).unwrap();
     let (runtime, web) = (runtime(), Workload::boot(&cluster, "web", &registered(&cluster, "web", MachineKind::Tdx)));
     let keys = check_values(&runtime.block_on(web.keys(&cluster.kms_urls())));
     let obstacle = restart_with_broken_disk(&mut cluster, 3);
@@ -103,7 +103,7 @@ fn sigterm_waits_for_a_repair_that_can_happen_and_a_second_signal_ends_the_wait(
 
 #[test]
 fn a_hasty_restart_of_nodes_that_cannot_seal_loses_neither_the_roots_nor_a_running_timelock() {
-    let mut cluster = Cluster::start(&ClusterSpec { platform_key: false, timelock_s: 5, ..ClusterSpec::default() }).unwrap();
+    let mut cluster = Cluster::start(&ClusterSpec { platform_key: false, timelock_s: 5, ..ClusterSpec::prf_only() }).unwrap();
     run(cluster.policy("seat-hosts").unwrap().args(["--seat", "1", "--host", "kms.test"])).unwrap();
     cluster.node(3).kill();
     await_text("false", || status_of(&mut cluster, 2, "/peers/1/answers"));

@@ -11,13 +11,13 @@ use crate::releases::audit_verifies;
 use crate::workload::{Workload, check_values, compose_file, registered, runtime};
 
 /// A mounted TD of a cluster's machines.
-struct Td {
+pub(crate) struct Td {
     mounted: Mounted,
     events: PathBuf,
 }
 
 /// Whether this machine can mount. If not, the test is reported as skipped, or fails in CI.
-fn can_mount() -> bool {
+pub(crate) fn can_mount() -> bool {
     let Err(error) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") else { return true };
     #[allow(clippy::disallowed_methods, reason = "whether tests may be left out is CI's to say")]
     let ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
@@ -28,7 +28,7 @@ fn can_mount() -> bool {
 
 impl Td {
     /// Machine `name` under the cluster's roots, running `measured`.
-    fn new(cluster: &Cluster, name: &str, measured: &Measured) -> Self {
+    pub(crate) fn new(cluster: &Cluster, name: &str, measured: &Measured) -> Self {
         let roots = SoftwareRoots::load(&cluster.dir().join("roots")).unwrap();
         let at = cluster.dir().join(format!("{name}.tsm"));
         std::fs::create_dir(&at).unwrap();
@@ -37,7 +37,7 @@ impl Td {
     }
 
     /// The text of a config.
-    fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let (root, rtmr) = (self.mounted.tsm_root(), self.mounted.measurements());
         format!("tdx:{};rtmr={};ccel=none;events={}", root.display(), rtmr.display(), self.events.display())
     }
@@ -67,20 +67,18 @@ fn spec<'a>(device: Option<&'a str>, app: &'a App, name: &'a str) -> AgentSpec<'
     AgentSpec { machine: "web", device, app, app_id: None, instance_seed: None, name }
 }
 
-#[test]
-fn an_agent_in_a_td_gets_the_keys_of_its_app() {
+pub(crate) fn an_agent_in_a_td_gets_the_keys_of_its_app(cluster: &mut Cluster) {
     if !can_mount() {
         return;
     }
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
-    let app = registered(&cluster, "web", MachineKind::Tdx);
+    let app = registered(cluster, "in-a-td", MachineKind::Tdx);
     let other = cluster.measure("other", &compose_file(cluster.dir(), "other", "alpine:4"), MachineKind::Tdx).unwrap();
-    let emulated = Agent::start(&cluster, &spec(None, &app, "emulated")).unwrap();
+    let emulated = Agent::start(cluster, &spec(None, &app, "emulated")).unwrap();
 
-    let td = Td::new(&cluster, "guest", &Measured::Started(Vec::new()));
+    let td = Td::new(cluster, "guest", &Measured::Started(Vec::new()));
     td.boot(&app.app_id, &app.compose_hash);
     let text = td.text();
-    let agent = Agent::start(&cluster, &spec(Some(&text), &app, "guest")).unwrap();
+    let agent = Agent::start(cluster, &spec(Some(&text), &app, "guest")).unwrap();
     let (there, here) = (emulated.check_values().unwrap(), agent.check_values().unwrap());
     for class in ["env", "k256"] {
         assert_eq!(of_class(&here, class), of_class(&there, class), "{class} is the app's");
@@ -92,20 +90,19 @@ fn an_agent_in_a_td_gets_the_keys_of_its_app() {
     agent.stop().unwrap();
 
     // What was measured decides: another document beside it, a TD that measured an app nobody registered, one that measured none.
-    let ended = |device: &str, app: &App, name: &str| match Agent::start(&cluster, &spec(Some(device), app, name)) {
+    let ended = |device: &str, app: &App, name: &str| match Agent::start(cluster, &spec(Some(device), app, name)) {
         Err(ClusterError::Ended { log, .. }) => log,
         got => panic!("{name}: {got:?}"),
     };
     let log = ended(&text, &other, "other-document");
     assert!(log.contains("the compose file is not the measured one"), "{log}");
-    let stranger = Td::new(&cluster, "stranger", &Measured::Started(Vec::new()));
+    let stranger = Td::new(cluster, "stranger", &Measured::Started(Vec::new()));
     stranger.boot(&other.app_id, &other.compose_hash);
     let log = ended(&stranger.text(), &other, "stranger");
     assert!(log.contains("APP_UNKNOWN"), "{log}");
-    let bare = Td::new(&cluster, "bare", &Measured::Started(Vec::new()));
+    let bare = Td::new(cluster, "bare", &Measured::Started(Vec::new()));
     let log = ended(&bare.text(), &app, "bare");
     assert!(log.contains("was not booted as a dstack app"), "{log}");
-    audit_verifies(&mut cluster);
 }
 
 #[test]
@@ -114,7 +111,7 @@ fn a_node_in_a_td_is_one_of_the_cluster() {
         return;
     }
     const SEAT: u16 = 3;
-    let mut cluster = Cluster::plan(&ClusterSpec::default()).unwrap();
+    let mut cluster = Cluster::plan(&ClusterSpec::prf_only()).unwrap();
     let program = std::fs::read(&cluster.node(SEAT).program).unwrap();
     let name = cluster.node(SEAT).name();
     let td = Td::new(&cluster, &name, &Measured::executable(&program));

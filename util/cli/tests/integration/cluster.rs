@@ -8,7 +8,7 @@ use dstack_processes::{Cluster, ClusterError, ClusterSpec, until};
 use serde_json::Value;
 
 const APP: &str = "0303030303030303030303030303030303030303";
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Exit code, stdout, stderr of `dstack`.
 fn dstack(cluster: &Cluster, arguments: &[&str]) -> (i32, String, String) {
@@ -127,7 +127,7 @@ fn operators_govern_a_cluster() {
 /// The nodes compute the key automatically. An operator's request for another attempt is verified and then refused.
 fn an_env_key_is_shown_and_not_made_twice(cluster: &Cluster, genesis: &str, key: &str, stranger: &str) {
     let show = || -> Value { serde_json::from_str(&done(cluster, &["env", "show", "--genesis", genesis, APP])).unwrap() };
-    until("the env key", PATIENCE * 4, || match show()["public_key"].as_str() {
+    until("the env key", PATIENCE * 2, || match show()["public_key"].as_str() {
         Some(hex) if hex.len() == 64 => Ok(()),
         other => Err(ClusterError::Unexpected { from: "env show".to_owned(), got: format!("{other:?}") }),
     })
@@ -160,7 +160,7 @@ fn one_node_is_no_cluster(cluster: &mut Cluster, genesis: &str) {
     };
     assert_eq!(status(cluster), (0, 3));
     cluster.node(1).kill();
-    until("two of three to serve", PATIENCE * 4, || match status(cluster) {
+    until("two of three to serve", PATIENCE * 2, || match status(cluster) {
         (0, 2) => Ok(()),
         other => Err(ClusterError::Unexpected { from: "cluster status".to_owned(), got: format!("{other:?}") }),
     })

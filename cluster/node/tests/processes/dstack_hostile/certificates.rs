@@ -24,6 +24,7 @@ use rustls::version::{TLS12, TLS13};
 use serde_json::{Value, json};
 
 use super::{BOTH, Target, connect, signing};
+use crate::dstack::soon;
 use crate::workload::{Workload, registered};
 
 const YEAR_S: u64 = 365 * 86_400;
@@ -111,9 +112,7 @@ fn replaced(bytes: &[u8], from: &[u8], to: &[u8]) -> Vec<u8> {
     out
 }
 
-#[test]
-fn requests_for_certificates_that_lie() {
-    let mut target = Target::start();
+pub(super) fn requests_for_certificates_that_lie(target: &mut Target) {
     let keys = target.keys();
     let resident = target.resident();
     let address = target.address;
@@ -130,7 +129,7 @@ fn requests_for_certificates_that_lie() {
         assert!(!text.contains(&other_app.app_id) || what.contains("other app"), "{what}: {text}");
     };
     for version in [1, 2] {
-        let right = || Request::right(version, &key, &target);
+        let right = || Request::right(version, &key, target);
         let (status, answer) = sign(&right().body());
         assert_eq!(status, 200, "{answer}");
         let certificates = chain(&answer);
@@ -190,8 +189,8 @@ fn requests_for_certificates_that_lie() {
         flipped[400] ^= 1;
         refused("a bit of the quote", &Request { evidence: flipped, ..right() }.body(), "");
     }
-    let not_after = CertificateConfig { not_before: Some(0), not_after: Some(1), ..Request::right(2, &key, &target).config };
-    refused("a life that is over", &Request { config: not_after, ..Request::right(2, &key, &target) }.body(), "not_after");
+    let not_after = CertificateConfig { not_before: Some(0), not_after: Some(1), ..Request::right(2, &key, target).config };
+    refused("a life that is over", &Request { config: not_after, ..Request::right(2, &key, target) }.body(), "not_after");
 
     // A machine runs this app's document under the other app's id. Its evidence is valid, but that app's policy refuses it.
     let compose = std::fs::read(target.cluster.dir().join("web-app-compose.json")).unwrap();
@@ -199,7 +198,7 @@ fn requests_for_certificates_that_lie() {
     assert_eq!(impostor.app_id, AppId(other_id));
     let evidence = impostor.evidence(binding::ratls_certificate(&key.subject_public_key_info())).unwrap();
     for version in [1, 2] {
-        let request = Request { evidence: evidence.clone(), version, ..Request::right(2, &key, &target) };
+        let request = Request { evidence: evidence.clone(), version, ..Request::right(2, &key, target) };
         refused("the other app's id, measured", &request.body(), "Authorization denied: ");
     }
     target.still_serves(&keys, resident);
@@ -211,9 +210,7 @@ fn under_temp_ca(ca: &TempCa, key: &KeyPair, evidence: &[u8], now_s: u64) -> Cer
     CertificateDer::from(ca.client(&public, evidence, [9; 16], now_s).unwrap())
 }
 
-#[test]
-fn client_certificates_whose_time_or_key_is_another() {
-    let mut target = Target::start();
+pub(super) fn client_certificates_whose_time_or_key_is_another(target: &mut Target) {
     let keys = target.keys();
     let resident = target.resident();
     let address = target.address;
@@ -229,24 +226,27 @@ fn client_certificates_whose_time_or_key_is_another() {
 
     // An app's certificate carries evidence, so that it is a client's too.
     let app_chain = |config: CertificateConfig| {
-        let right = Request::right(2, &key, &target);
+        let right = Request::right(2, &key, target);
         let config = CertificateConfig {
             ext_quote: true,
             usage_client_auth: true,
             ..CertificateConfig { subject: right.config.subject.clone(), ..config }
         };
         let (status, answer) = ask(address, BOTH, None, "SignCert", &Request { config, ..right }.body()).unwrap();
-        assert_eq!(status, 200, "{answer}");
-        chain(&answer)
+        if status == 200 { Ok(chain(&answer)) } else { Err(answer.to_string()) }
     };
-    let lives = app_chain(CertificateConfig::default());
-    let soon_over = now_s + 2;
-    let ends = app_chain(CertificateConfig { not_after: Some(soon_over), ..CertificateConfig::default() });
+    let lives = app_chain(CertificateConfig::default()).unwrap();
+    // The node refuses a request that reaches it after the end that it names.
+    let (soon_over, ends) = soon("a certificate that ends soon", || {
+        let end_s = (target.guest.now)().0 / 1000 + 2;
+        app_chain(CertificateConfig { not_after: Some(end_s), ..CertificateConfig::default() }).map(|chain| (end_s, chain))
+    });
     let begins = app_chain(CertificateConfig {
         not_before: Some(now_s + 86_400),
         not_after: Some(now_s + 2 * 86_400),
         ..CertificateConfig::default()
-    });
+    })
+    .unwrap();
 
     let dated = |[begin, end]: [i32; 2], make: &dyn Fn(&mut CertificateParams)| {
         let mut params = CertificateParams::default();

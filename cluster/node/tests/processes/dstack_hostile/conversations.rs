@@ -111,9 +111,7 @@ fn hellos(right: &Hello) -> Vec<(&'static str, Hello)> {
     ]
 }
 
-#[test]
-fn hellos_and_records_that_are_none() {
-    let mut target = Target::start();
+pub(super) fn hellos_and_records_that_are_none(target: &mut Target) {
     let keys = target.keys();
     let resident = target.resident();
     let right = Hello::right(BOTH);
@@ -132,13 +130,13 @@ fn hellos_and_records_that_are_none() {
             .record(),
         ),
     ] {
-        let said = word(&target, &stream, what);
+        let said = word(target, &stream, what);
         assert!(said.first() == Some(&HANDSHAKE) || what.starts_with("a thousand") && refused(&said), "{what}: {said:02x?}");
     }
     for (what, hello) in hellos(&right) {
         // Some are legal after all (an unknown name of a protocol or group); none may hang or break anything.
-        word(&target, &hello.record(), what);
-        honest(&target, what);
+        word(target, &hello.record(), what);
+        honest(target, what);
     }
     let illegal: Vec<(&str, Vec<u8>)> = vec![
         ("a record of 65535 bytes", [&[HANDSHAKE, 3, 1, 0xff, 0xff][..], &[1].repeat(70_000)].concat()),
@@ -166,17 +164,17 @@ fn hellos_and_records_that_are_none() {
         ("noise", (0..70_000_u32).map(|number| (number.wrapping_mul(2_654_435_761) >> 24).to_le_bytes()[0]).collect()),
     ];
     for (what, stream) in &illegal {
-        word(&target, stream, what);
-        honest(&target, what);
+        word(target, stream, what);
+        honest(target, what);
     }
     // The largest message that is announced is never held: see `still_serves`.
     for (at, _) in bytes.iter().enumerate() {
         let mut flipped = bytes.clone();
         flipped[at] ^= 0xff;
-        word(&target, &flipped, &format!("byte {at} flipped"));
-        word(&target, &bytes[..at], &format!("{at} bytes"));
+        word(target, &flipped, &format!("byte {at} flipped"));
+        word(target, &bytes[..at], &format!("{at} bytes"));
     }
-    honest(&target, "every byte");
+    honest(target, "every byte");
     // Silence at each step is ended by the node itself.
     let mut waiting: Vec<(&str, TcpStream)> =
         [("nothing", &[][..]), ("half a record", &bytes[..3]), ("half a hello", &bytes[..100]), ("a hello", &bytes[..])]
@@ -186,7 +184,7 @@ fn hellos_and_records_that_are_none() {
                 (what, socket)
             })
             .into();
-    honest(&target, "silence");
+    honest(target, "silence");
     for (what, socket) in &mut waiting {
         until_closed(socket, what);
     }
@@ -254,9 +252,7 @@ fn status(target: &Target, version: &'static SupportedProtocolVersion, shown: Op
     }
 }
 
-#[test]
-fn certificates_and_signatures_that_are_none() {
-    let mut target = Target::start();
+pub(super) fn certificates_and_signatures_that_are_none(target: &mut Target) {
     let keys = target.keys();
     let resident = target.resident();
     let honest_one = target.shown();
@@ -308,22 +304,22 @@ fn certificates_and_signatures_that_are_none() {
         ("a signature of no known name", forged(SignatureScheme::Unknown(0xfefe), |signature| signature)),
     ];
     for version in [&TLS13, &TLS12] {
-        assert_eq!(status(&target, version, Some(honest_one.clone())), Some(200));
-        assert_eq!(status(&target, version, None), Some(200), "an empty list of certificates is an anonymous client");
+        assert_eq!(status(target, version, Some(honest_one.clone())), Some(200));
+        assert_eq!(status(target, version, None), Some(200), "an empty list of certificates is an anonymous client");
         for (what, shown) in &cases {
-            assert_eq!(status(&target, version, Some(shown.clone())), None, "{what}");
-            honest(&target, what);
+            assert_eq!(status(target, version, Some(shown.clone())), None, "{what}");
+            honest(target, what);
         }
         // Evidence about another key is evidence: the handshake goes on, and no method answers.
         let elsewhere = with(&|_| vec![(8, wrap(&target.guest.evidence([0x5a; 64]).unwrap()))]);
-        assert_eq!(status(&target, version, Some(elsewhere)), Some(400));
+        assert_eq!(status(target, version, Some(elsewhere)), Some(400));
         let long: Vec<_> = std::iter::repeat_n(leaf.clone(), 20).collect();
         // The chain above the leaf is not looked at.
-        let _ = status(&target, version, Some(chain(long)));
-        honest(&target, "a chain of twenty");
+        let _ = status(target, version, Some(chain(long)));
+        honest(target, "a chain of twenty");
     }
-    after_the_handshake(&target);
-    renegotiation(&target);
+    after_the_handshake(target);
+    renegotiation(target);
     target.still_serves(&keys, resident);
 }
 

@@ -288,9 +288,7 @@ fn answers_that_nobody_reads(place: Place) -> Stream {
     stream
 }
 
-#[test]
-fn frames_that_no_library_sends() {
-    let mut target = Target::start();
+pub(super) fn frames_that_no_library_sends(target: &mut Target) {
     let keys = target.keys();
     let places = [
         Place { name: "dstack's protocol", address: target.address, path: "/health" },
@@ -301,7 +299,7 @@ fn frames_that_no_library_sends() {
     }
     let before = resident(&mut target.cluster);
 
-    // Ended by the node itself, later: looked at last.
+    // The node ends these by itself, while the other scenarios run.
     let mut left: Vec<(&str, Stream)> = Vec::new();
     for place in places {
         left.push(("windows that never open", windows_that_never_open(place)));
@@ -362,7 +360,15 @@ fn frames_that_no_library_sends() {
         place.serves("windows that overflow");
     }
 
-    for (what, stream) in &mut left {
+    unharmed(&mut target.cluster, before);
+    assert_eq!(target.keys(), keys);
+    target.idle = left;
+}
+
+pub(super) fn the_node_ends_idle_connections(target: &mut Target) {
+    let (keys, before) = (target.keys(), target.resident());
+    assert!(!target.idle.is_empty());
+    for (what, stream) in &mut target.idle {
         stream.sock.set_read_timeout(Some(UNTIL_IDLE)).unwrap();
         while let Some(_frame) =
             Frame::read(stream).unwrap_or_else(|error| if is_timeout(&error) { panic!("{what}: still open: {error}") } else { None })

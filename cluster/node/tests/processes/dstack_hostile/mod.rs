@@ -22,6 +22,7 @@ use rcgen::{CustomExtension, KeyPair, PublicKeyData as _};
 use rustls::SupportedProtocolVersion;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+use crate::scenarios::{scenarios, steady};
 use crate::workload::{Workload, registered};
 
 /// Allowed memory growth under attack: connection buffers, and memory that the allocator retains.
@@ -31,12 +32,36 @@ struct Target {
     cluster: Cluster,
     guest: Workload,
     address: SocketAddr,
+    /// Connections that the first scenario leaves open and the last one expects closed, so that nothing waits for the idle timeout.
+    idle: Vec<(&'static str, Stream)>,
+}
+
+#[test]
+fn a_node_outlives_hostile_requests() {
+    scenarios!(
+        &mut Target::start();
+        requests::every_field_of_every_method_may_be_wrong,
+        requests::http_that_no_library_writes,
+        certificates::requests_for_certificates_that_lie,
+        certificates::client_certificates_whose_time_or_key_is_another,
+    );
+}
+
+#[test]
+fn a_node_outlives_hostile_connections() {
+    scenarios!(
+        &mut Target::start();
+        http2::frames_that_no_library_sends,
+        conversations::hellos_and_records_that_are_none,
+        conversations::certificates_and_signatures_that_are_none,
+        http2::the_node_ends_idle_connections,
+    );
 }
 
 impl Target {
     fn start() -> Self {
         let guests = ["web", "other"].map(|name| (name.to_owned(), MachineKind::Tdx)).to_vec();
-        let mut cluster = Cluster::start(&ClusterSpec { dstack: true, guests, ..ClusterSpec::default() }).unwrap();
+        let mut cluster = Cluster::start(&steady(ClusterSpec { dstack: true, guests, ..ClusterSpec::default() })).unwrap();
         let app = registered(&cluster, "web", MachineKind::Tdx);
         let guest = Workload::boot(&cluster, "web", &app);
         let address = cluster.dstack_urls()[0].trim_start_matches("https://").parse().unwrap();
@@ -50,7 +75,7 @@ impl Target {
         });
         served.unwrap();
         cluster.check_running().unwrap();
-        Self { cluster, guest, address }
+        Self { cluster, guest, address, idle: Vec::new() }
     }
 
     fn anonymous(&self) -> RawClient<impl FnMut() -> Result<Stream> + use<>, Stream> {

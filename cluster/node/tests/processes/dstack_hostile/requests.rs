@@ -9,9 +9,7 @@ use dstack_prpc::kms::Kms;
 
 use super::{BOTH, Target, connect, get};
 
-#[test]
-fn every_field_of_every_method_may_be_wrong() {
-    let mut target = Target::start();
+pub(super) fn every_field_of_every_method_may_be_wrong(target: &mut Target) {
     let keys = target.keys();
     let cases = bad_requests(Kms::SERVICE, &[]);
     assert!(cases.len() > 500, "{}", cases.len());
@@ -52,30 +50,28 @@ fn said(target: &Target, bytes: &[u8]) -> String {
     }
 }
 
-#[test]
-fn http_that_no_library_writes() {
-    let mut target = Target::start();
+pub(super) fn http_that_no_library_writes(target: &mut Target) {
     let keys = target.keys();
     let large = vec![b' '; 10 << 20];
     let head = "POST /prpc/GetMeta HTTP/1.1\r\nHost: kms.test\r\nContent-Type: application/json\r\n";
     let last = "Connection: close\r\n";
-    let _ = said(&target, &[format!("{head}{last}Content-Length: {}\r\n\r\n", large.len()).as_bytes(), &large].concat());
+    let _ = said(target, &[format!("{head}{last}Content-Length: {}\r\n\r\n", large.len()).as_bytes(), &large].concat());
     let resident = target.resident();
     for _ in 0..8 {
         // Announced, it is refused before it is read; the refusal may be lost with the connection.
-        let answer = said(&target, &[format!("{head}{last}Content-Length: {}\r\n\r\n", large.len()).as_bytes(), &large].concat());
+        let answer = said(target, &[format!("{head}{last}Content-Length: {}\r\n\r\n", large.len()).as_bytes(), &large].concat());
         assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 413 "), "{answer}");
         let chunk = [format!("{:x}\r\n", large.len() / 10).as_bytes(), &large[..large.len() / 10], b"\r\n"].concat();
         let chunks = [format!("{head}{last}Transfer-Encoding: chunked\r\n\r\n").as_bytes(), &chunk.repeat(10), b"0\r\n\r\n"].concat();
-        let answer = said(&target, &chunks);
+        let answer = said(target, &chunks);
         assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 413 "), "{answer}");
     }
     let one_byte_chunks = format!("{head}{last}Transfer-Encoding: chunked\r\n\r\n{}0\r\n\r\n", "1\r\n \r\n".repeat(100_000));
-    assert!(said(&target, one_byte_chunks.as_bytes()).starts_with("HTTP/1.1 200 "));
+    assert!(said(target, one_byte_chunks.as_bytes()).starts_with("HTTP/1.1 200 "));
 
     // Pipelined: all are answered, in order.
     let pipelined = [get("/prpc/GetMeta"), get("/prpc/Nope"), get("/health")].concat().repeat(50);
-    let answer = said(&target, &[pipelined.as_slice(), format!("GET /health HTTP/1.1\r\nHost: k\r\n{last}\r\n").as_bytes()].concat());
+    let answer = said(target, &[pipelined.as_slice(), format!("GET /health HTTP/1.1\r\nHost: k\r\n{last}\r\n").as_bytes()].concat());
     assert_eq!((answer.matches("HTTP/1.1 200 ").count(), answer.matches("HTTP/1.1 404 ").count()), (101, 50));
 
     let fields = |count: usize, size: usize| (0..count).map(|index| format!("x-{index}: {}\r\n", "y".repeat(size))).collect::<String>();
@@ -138,7 +134,7 @@ fn http_that_no_library_writes() {
     ];
     let mut wrong = Vec::new();
     for (request, right) in &cases {
-        let answer = said(&target, request.as_bytes());
+        let answer = said(target, request.as_bytes());
         let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap_or(0);
         if !right.contains(&status) {
             let start: String = request.chars().take(160).collect();

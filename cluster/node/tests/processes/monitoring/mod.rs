@@ -2,7 +2,7 @@
 
 mod activity;
 mod collector;
-mod promtool;
+mod system;
 mod traces;
 
 use dstack_processes::process::run;
@@ -33,8 +33,8 @@ impl World {
     }
 }
 
-#[test]
-fn requests_show_in_activity_traces_and_metrics() {
+/// Starts a cluster that exports all its traces to the collector, and registers an app.
+fn start() -> (World, Collector) {
     let runtime = runtime();
     let collector = Collector::start(&runtime);
     let collateral = format!("{}\n\n[traces]\nendpoint = \"{}\"\nsample_ratio = 1", spec().collateral, collector.url);
@@ -48,13 +48,30 @@ fn requests_show_in_activity_traces_and_metrics() {
     for node in cluster.nodes() {
         soon("the policy", || node.status().is_ok_and(|status| status["state"]["apps"] == 1).then_some(()).ok_or_else(String::new));
     }
-    let mut world = World { cluster, app, guests, runtime };
+    (World { cluster, app, guests, runtime }, collector)
+}
 
+#[test]
+fn requests_show_in_activity_traces_and_metrics() {
+    let (mut world, collector) = start();
     activity::is_attributed_only_where_proved(&mut world);
     traces::an_agents_request_is_one_trace(&mut world, &collector);
     traces::get_app_key_is_one_trace(&mut world, &collector);
     traces::callers_force_few_traces(&mut world, &collector);
     traces::nothing_unlisted_left(&collector);
     traces::a_stalled_collector_delays_nothing(&mut world, &collector);
-    promtool::accepts_live_metrics_and_the_page(&mut world);
+    all_metrics_are_listed(&world.cluster.node(1).metrics().unwrap());
+}
+
+/// Rules and panels rest on the list, so it must have every metric and label that a node serves.
+fn all_metrics_are_listed(text: &str) {
+    let list = dstack_fixtures::pages::read("metrics.md");
+    for sample in text.lines().filter(|line| line.starts_with("kms_")) {
+        let (series, rest) = sample.split_at(sample.find(['{', ' ']).unwrap());
+        let names = ["", "_bucket", "_sum", "_count"].iter().filter_map(|end| series.strip_suffix(end));
+        let row = names.filter_map(|name| list.lines().find(|row| row.starts_with(&format!("| `{name}` |")))).next();
+        let listed = row.unwrap_or_else(|| panic!("{series} is not listed")).split('|').nth(3).unwrap();
+        let labels = rest.split(['{', ',']).filter_map(|pair| Some(pair.split_once('=')?.0));
+        assert!(labels.filter(|label| !["le", "quantile"].contains(label)).all(|label| listed.contains(label)), "{sample}");
+    }
 }

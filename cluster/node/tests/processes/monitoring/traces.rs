@@ -136,8 +136,8 @@ pub(super) fn a_stalled_collector_delays_nothing(world: &mut World, collector: &
     collector.received.stalls.store(true, Ordering::SeqCst);
     release();
     soon("a stalled export", || (collector.received.stalled.load(Ordering::SeqCst) > 0).then_some(()).ok_or_else(String::new));
-    let took = (0..3).map(|_| release()).min().unwrap();
-    assert!(took < EXPORT_TIMEOUT / 2, "{took:?}");
+    // If releases waited for the collector, all would be slow. One that a busy machine delays shows nothing.
+    soon("a release that does not wait", || Some(release()).filter(|took| *took < EXPORT_TIMEOUT / 2).ok_or_else(String::new));
     let node = world.cluster.node(1);
     soon("the warning", || node.log_text().contains("spans are dropped").then_some(()).ok_or_else(String::new));
     assert!(node.metrics().unwrap().contains("kms_traces_exports_total{outcome=\"failed\"}"));

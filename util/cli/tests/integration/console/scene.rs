@@ -4,8 +4,8 @@ use dstack_processes::process::run;
 use dstack_processes::{App, Cluster, ClusterSpec, FORMING, MachineKind, emulated_guests, value};
 use dstack_protocol::RefusalCode;
 use dstack_protocol::release::KeyClass;
-use dstack_test_cluster::apps::register;
-use dstack_test_cluster::workload::{Workload, compose_file, key_request, key_requests, registered, runtime};
+use dstack_traffic::apps::register;
+use dstack_traffic::workload::{Workload, compose_file, key_request, key_requests, registered, runtime};
 
 use super::soon;
 

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use dstack_processes::{Process, free_port};
 use serde_json::{Value, json};
 
-use super::{PATIENCE, soon};
+use crate::console::{PATIENCE, soon};
 
 /// The WebDriver code of the Enter key.
 pub(crate) const ENTER: &str = "\u{e007}";

@@ -15,13 +15,14 @@ use dstack_protocol::state::{EntryRow, EnvRow, IntentRow, State};
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, Wire as _, env};
 use dstack_ratls::CertifiedIdentity;
 use dstack_secret::Secret;
-use dstack_test_cluster::load::await_all;
 use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial};
 use dstack_threshold::combine::Combiner;
 use dstack_threshold::prf::Batch;
+use dstack_traffic::load::await_all;
 
-use crate::memory::exporting_node;
-use crate::rogue::{LIAR, Rogue, ask, unexpected};
+use super::memory::exporting_node;
+use super::rogue::{LIAR, Rogue, ask};
+use crate::scenarios::unexpected;
 use crate::workload::{Workload, check_values, key_request, registered, runtime};
 
 const GENERATION: Generation = Generation(0);
@@ -220,31 +221,12 @@ fn assert_revocation_excludes_liar(mut cluster: Cluster, socket: &std::path::Pat
         if revoked { Ok(()) } else { Err(unexpected("not revoked")) }
     })
     .unwrap();
-    std::thread::sleep(Duration::from_secs(2));
-    assert!(asked(&mut rogue).is_err(), "revoking {target:?} printed {said:?}, and the others still answer the node");
-    check_values(&runtime.block_on(web.keys(&cluster.kms_urls())));
-}
-
-/// The revoked node acts as leader for a while, but no node follows it or accepts its messages.
-#[test]
-fn s6_a_revoked_leader_loses_its_office_and_the_others_serve() {
-    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
-    let app = registered(&cluster, "web", MachineKind::Tdx);
-    let web = Workload::boot(&cluster, "web", &app);
-    let leader = cluster.leader().unwrap();
-    let revoked = cluster.policy("revoke").unwrap().args(["--seat", &leader.to_string()]).output().unwrap();
-    let said = String::from_utf8_lossy(&revoked.stdout).into_owned();
-    assert!(revoked.status.success() && said.contains("state=applied"), "{said}{}", String::from_utf8_lossy(&revoked.stderr));
-    until("another leader", FORMING, || match cluster.leader()? {
-        next if next != leader => Ok(()),
-        _ => Err(unexpected("the revoked node leads")),
+    until("the others to refuse the node", FORMING, || match asked(&mut rogue) {
+        Ok(_) => Err(unexpected(format!("an answer, although revoking {target:?} printed {said:?}"))),
+        Err(_) => Ok(()),
     })
     .unwrap();
-    check_values(&runtime().block_on(web.keys(&cluster.kms_urls())));
-    // Once the revocation is reversed, it follows the others again.
-    let undone = cluster.policy("unrevoke").unwrap().args(["--seat", &leader.to_string()]).output().unwrap();
-    assert!(undone.status.success(), "{}", String::from_utf8_lossy(&undone.stderr));
-    until("the node to be ready again", FORMING, || cluster.node(leader).check_ready()).unwrap();
+    check_values(&runtime.block_on(web.keys(&cluster.kms_urls())));
 }
 
 /// It does not have to usurp anything: as the elected leader it sends a state that keeps every signer and operator, and adds one row.

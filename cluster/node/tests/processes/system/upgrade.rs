@@ -8,7 +8,7 @@ use dstack_fixtures::pages;
 use dstack_processes::process::{outcome, run};
 use dstack_processes::{Binaries, Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, measure_executable, until};
 use dstack_protocol::upgrade::Format;
-use dstack_test_cluster::load::{Load, await_all, await_epoch_after, refresh};
+use dstack_traffic::load::{Load, await_all, await_epoch_after, refresh};
 use serde_json::Value;
 
 use crate::membership::await_status;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use dstack_anvil::{Anvil, CHAIN_ID, Contracts, FIRST_KEY, HOSTS, Relay, Safe, kit};
 use dstack_emulator::guest_image;
+use dstack_fixtures::pages;
 use dstack_onchain::functions::encode;
 use dstack_onchain::transaction::{Call, safe_batch};
 use dstack_onchain::witness::{FOLDER, Witness};
@@ -17,6 +18,7 @@ use futures::StreamExt as _;
 use serde_json::{Value, json};
 
 use crate::dstack::{Guests, soon};
+use crate::site::turn;
 use crate::workload::{Workload, compose_file, key_requests};
 
 const IMAGE: &str = "1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a";
@@ -166,6 +168,12 @@ fn additions_wait_removals_do_not_and_stolen_keys_are_cancelled() {
         assert!(o.signs(o.safe, "dismiss.execute.json", 4));
         o.shows("owners KMS", "warning: nobody else can cancel the calls of the governor");
     }
+}
+
+#[test]
+fn an_empty_chain_gets_a_governed_app() {
+    let Some(_turn) = kit().and_then(|_| turn()) else { return };
+    pages::follow_pages(&["test-cluster.md", "governance.md"], tempfile::tempdir().unwrap().path(), &[]);
 }
 
 struct World {

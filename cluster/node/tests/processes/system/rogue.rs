@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-use dstack_processes::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until};
+use dstack_processes::{Cluster, ClusterSpec, FORMING, MachineKind, until};
 use dstack_protocol::codec::Reader;
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::intent_batch::IntentBatch;
@@ -17,8 +17,9 @@ use dstack_protocol::rpc::{ClockAsk, PATH_BEACON};
 use dstack_protocol::{ClusterId, NodeIndex, RefusalCode, UnixMillis, Wire as _};
 use tokio::runtime::Runtime;
 
-use crate::memory::exporting_node;
+use super::memory::exporting_node;
 use crate::releases::audited;
+use crate::scenarios::unexpected;
 use crate::workload::{Session, Workload, check_values, get, refusal, registered, runtime};
 
 /// Seat, and in a cluster as it formed also index, of the liar.
@@ -101,10 +102,6 @@ impl Rogue {
         own.sig = self.sign(&own.signed_bytes(&self.cluster_id));
         Ok(Command::Beacon(BeaconBody { cluster_id: self.cluster_id, readings: vec![theirs, own] }))
     }
-}
-
-pub(crate) fn unexpected(got: impl ToString) -> ClusterError {
-    ClusterError::Unexpected { from: "the nodes".to_owned(), got: got.to_string() }
 }
 
 pub(crate) fn ask(session: &Session) -> Ask {
@@ -233,7 +230,10 @@ fn forking_leader(cluster: &mut Cluster, runtime: &Runtime, web: &Workload, rogu
     let leader = until("an honest leader", FORMING, || match cluster.leader()? {
         LIAR => {
             cluster.node(LIAR).pause()?;
-            std::thread::sleep(Duration::from_secs(3));
+            until("an election", FORMING, || {
+                let leads = [1, 2].map(|seat| cluster.node(seat).status().is_ok_and(|status| status["raft"]["is_leader"] == true));
+                if leads.contains(&true) { Ok(()) } else { Err(unexpected("no honest leader")) }
+            })?;
             cluster.node(LIAR).resume()?;
             Err(unexpected("the liar leads"))
         }

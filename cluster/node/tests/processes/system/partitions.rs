@@ -1,14 +1,14 @@
 //! Test of repeated partitions of a leader with uncommitted entries.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use dstack_processes::{Cluster, ClusterSpec, FORMING, until};
 use dstack_protocol::Wire as _;
 use dstack_protocol::command::Command;
 
-use crate::memory::exporting_node;
-use crate::rogue::{Rogue, unexpected};
+use super::memory::exporting_node;
+use super::rogue::Rogue;
+use crate::scenarios::unexpected;
 
 /// An ordinary partition once stopped a node for good in 5 of 100 cases.
 const CUTS: usize = 20;
@@ -55,5 +55,5 @@ fn k3_a_leader_that_is_cut_off_under_writes_stops_nobody_when_it_returns() {
         })
         .unwrap();
     }
-    cluster.wait_ready(Duration::from_secs(20)).unwrap();
+    cluster.wait_ready(FORMING).unwrap();
 }

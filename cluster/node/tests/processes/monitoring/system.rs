@@ -8,7 +8,7 @@ use std::process::Command;
 use dstack_fixtures::pages::follow_page;
 use serde_json::{Value, json};
 
-use super::World;
+use super::{activity, traces};
 
 /// Series and their values, one for each minute. Their job and instance are added.
 type Series = &'static [(&'static str, &'static str)];
@@ -135,23 +135,18 @@ fn the_queries_of_the_dashboard_parse() {
     passes(&promtool, &["check", "rules"], &json!({ "groups": [{ "name": "dashboard", "rules": rules }] }));
 }
 
-pub(super) fn accepts_live_metrics_and_the_page(world: &mut World) {
+#[test]
+fn promtool_accepts_live_metrics_and_the_page_holds() {
     let Some(promtool) = promtool() else { return };
+    // A metric appears with its first event.
+    let (mut world, collector) = super::start();
+    activity::is_attributed_only_where_proved(&mut world);
+    traces::get_app_key_is_one_trace(&mut world, &collector);
     let dir = world.cluster.dir().to_owned();
     let node = world.cluster.node(1);
     let (text, file) = (node.metrics().unwrap(), dir.join("metrics.txt"));
     fs::write(&file, &text).unwrap();
     succeeds(Command::new(&promtool).args(["check", "metrics"]).stdin(File::open(&file).unwrap()));
-    // Rules and panels rest on the list, so it must have every metric and label that a node serves.
-    let list = dstack_fixtures::pages::read("metrics.md");
-    for sample in text.lines().filter(|line| line.starts_with("kms_")) {
-        let (series, rest) = sample.split_at(sample.find(['{', ' ']).unwrap());
-        let names = ["", "_bucket", "_sum", "_count"].iter().filter_map(|end| series.strip_suffix(end));
-        let row = names.filter_map(|name| list.lines().find(|row| row.starts_with(&format!("| `{name}` |")))).next();
-        let listed = row.unwrap_or_else(|| panic!("{series} is not listed")).split('|').nth(3).unwrap();
-        let labels = rest.split(['{', ',']).filter_map(|pair| Some(pair.split_once('=')?.0));
-        assert!(labels.filter(|label| !["le", "quantile"].contains(label)).all(|label| listed.contains(label)), "{sample}");
-    }
 
     std::os::unix::fs::symlink(folder(), dir.join("monitoring")).unwrap();
     let path = format!("{}:{}", promtool.parent().unwrap().display(), std::env::var_os("PATH").unwrap().display());

@@ -16,8 +16,8 @@ use base64::Engine as _;
 use dstack_processes::process::run;
 use dstack_processes::{Binaries, Cluster, ClusterError, ClusterSpec, Custodian, FORMING, MachineKind, until};
 use dstack_protocol::{ClusterId, RootTag};
-use dstack_test_cluster::load::{await_epoch_after, refresh};
 use dstack_threshold::group::{Edwards25519, Group, Ristretto255, Secp256k1};
+use dstack_traffic::load::{await_epoch_after, refresh};
 use memchr::memmem::Finder;
 use serde_json::json;
 
