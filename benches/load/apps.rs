@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use dstack_benches::report::short;
 use dstack_benches::series::Series;
 use dstack_processes::{Cluster, ClusterSpec};
-use dstack_test_cluster::apps;
-use dstack_test_cluster::load::{Load, await_all};
-use dstack_test_cluster::workload::{Workload, key_requests, runtime};
+use dstack_traffic::apps;
+use dstack_traffic::load::{Load, await_all};
+use dstack_traffic::workload::{Workload, key_requests, runtime};
 
 use crate::scene::largest_node;
 

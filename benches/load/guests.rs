@@ -13,7 +13,7 @@ use dstack_prpc::kms::{AppKeyResponse, GetAppKeyRequest, GetMetaResponse};
 use dstack_ratls::prpc_client::{RpcCallError, RpcClient, RpcConnection, RpcTarget, ServerTrust};
 use dstack_ratls::{CertifiedIdentity, Now};
 use dstack_tee::SharedDevice;
-use dstack_test_cluster::system_now;
+use dstack_traffic::system_now;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const LIFETIME: Duration = Duration::from_secs(3600);

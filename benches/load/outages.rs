@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use dstack_benches::report::short;
 use dstack_benches::series::Series;
 use dstack_processes::{FORMING, Node};
-use dstack_test_cluster::load::Load;
+use dstack_traffic::load::Load;
 
 use crate::guests::Connecting;
 use crate::scene::Scene;

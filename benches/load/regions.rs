@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use dstack_benches::report::short;
 use dstack_benches::series::Series;
 use dstack_processes::{Cluster, ClusterError, ClusterSpec, FORMING, Hosts, until};
-use dstack_test_cluster::load::{Load, Sample};
-use dstack_test_cluster::workload::runtime;
+use dstack_traffic::load::{Load, Sample};
+use dstack_traffic::workload::runtime;
 
 use crate::relay;
 

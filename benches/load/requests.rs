@@ -22,7 +22,7 @@ use dstack_benches::report::short;
 use dstack_benches::series::{self, Plan, Series};
 use dstack_benches::stages;
 use dstack_client::{KmsClient, Settings};
-use dstack_test_cluster::workload::key_requests;
+use dstack_traffic::workload::key_requests;
 
 use crate::guests::Connecting;
 use crate::scene::{Scene, largest_node};

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use dstack_benches::report::short;
 use dstack_benches::series::Series;
 use dstack_processes::{Cluster, ClusterSpec, FORMING, Process};
-use dstack_test_cluster::load::{Load, NewLines, Sample, await_epoch_after, await_pairs, refresh};
+use dstack_traffic::load::{Load, NewLines, Sample, await_epoch_after, await_pairs, refresh};
 
 /// The time without a ceremony before each refresh.
 const QUIET: Duration = Duration::from_secs(1);

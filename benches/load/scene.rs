@@ -6,8 +6,8 @@ use dstack_benches::cpu::memory_mb;
 use dstack_processes::{App, Cluster, ClusterSpec, MachineKind, emulated_guests};
 use dstack_tee::SharedDevice;
 use dstack_tee::software::protocol::{Boot, HexBytes};
-use dstack_test_cluster::load::Load;
-use dstack_test_cluster::workload::Workload;
+use dstack_traffic::load::Load;
+use dstack_traffic::workload::Workload;
 use tokio::runtime::Runtime;
 
 use crate::guests::Guests;

@@ -17,7 +17,7 @@ use dstack_protocol::governance::Object;
 use dstack_protocol::state::{APP_BYTES_FOR_NEW_MAX, AppRow, State};
 use dstack_protocol::{AppId, Generation, Wire as _};
 use dstack_test_cluster::cluster::{APP, Cluster};
-use dstack_test_cluster::driver::Driver as _;
+use dstack_test_ledger::driver::Driver as _;
 
 const GENERATION: Generation = Generation(0);
 /// Apps that get their first guest between two checkpoints.

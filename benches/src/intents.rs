@@ -3,7 +3,7 @@
 use dstack_protocol::release::{Intent, KeyClass};
 use dstack_protocol::{NodeIndex, Wire as _};
 use dstack_test_cluster::cluster::Cluster;
-use dstack_test_cluster::messages;
+use dstack_test_keys::messages;
 
 /// The encoded command by which node 1 records `count` intents for `keys` keys each.
 #[must_use]

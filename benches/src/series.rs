@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use dstack_test_cluster::load::{CLIENT_RATE, Sample};
+use dstack_traffic::load::{CLIENT_RATE, Sample};
 use hdrhistogram::Histogram;
 use tokio::time::{Instant, sleep_until};
 
@@ -56,7 +56,7 @@ impl Series {
         Self::with_turns(latencies, Duration::ZERO, took)
     }
 
-    /// The series of a [`dstack_test_cluster::load::Load`]. Its clients skip their turns while they wait, and those count as delayed.
+    /// The series of a [`dstack_traffic::load::Load`]. Its clients skip their turns while they wait, and those count as delayed.
     pub fn of_samples<'a>(samples: impl IntoIterator<Item = &'a Sample>, took: Duration) -> Self {
         Self::with_turns(samples.into_iter().map(|sample| sample.took), Duration::from_secs(1) / CLIENT_RATE, took)
     }
@@ -170,7 +170,7 @@ mod tests {
         run(vec![true], Plan { rate, requests: 100, patience }, request).await
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_stall_counts_for_every_request_that_was_due_meanwhile() {
         // The median request is due after 50 ms, and waits for the rest of the stall.
         let open = stalled(Some(1000), Duration::from_secs(60)).await;
@@ -178,13 +178,13 @@ mod tests {
         assert!(stalled(None, Duration::from_secs(60)).await.percentile(50.0) < Duration::from_millis(240));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn requests_that_were_due_and_never_sent_are_failures() {
         let series = stalled(Some(1000), STALL).await;
         assert!(series.served() <= 1 && series.failures == [(NOT_SENT, 100 - series.served())].into(), "{series:?}");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn the_open_loop_keeps_its_schedule_and_counts_over_all_clients() {
         let plan = Plan { patience: Duration::from_secs(60), ..Plan::lasting(Duration::from_millis(100), Some(100)) };
         let series = run(vec![0, 1, 2], plan, async |client| (client, if client == 2 { Err("no") } else { Ok(()) })).await;

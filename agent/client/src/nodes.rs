@@ -256,7 +256,7 @@ impl List {
 #[cfg(test)]
 mod tests {
     use dstack_protocol::genesis::{Genesis, SeatGrant};
-    use dstack_test_cluster::genesis;
+    use dstack_test_keys::genesis;
     use proptest::prelude::*;
 
     use super::*;

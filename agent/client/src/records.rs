@@ -122,7 +122,7 @@ pub(crate) mod tests {
     use dstack_protocol::roster::Roster;
     use dstack_protocol::state::ProofRow;
     use dstack_protocol::{RefusalCode, Seat, UnixMillis};
-    use dstack_test_cluster::genesis::{document, key};
+    use dstack_test_keys::genesis::{document, key};
     use ed25519_dalek::Signer as _;
 
     use super::*;

@@ -201,7 +201,8 @@ mod tests {
     use dstack_protocol::governance::{ActionKind, Object};
     use dstack_protocol::{Platform, UnixMillis};
     use dstack_ratls::client::ClientDialer;
-    use dstack_test_cluster::{genesis, scripted, system_now};
+    use dstack_scripted::{self as scripted, system_now};
+    use dstack_test_keys::genesis;
 
     use super::*;
     use crate::records::tests::{action, proof, signed};

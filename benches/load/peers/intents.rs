@@ -32,7 +32,7 @@ use dstack_ratls::{AttestVerifier, CertificateSource, CertifiedIdentity, HelloId
 use dstack_secret::Secret;
 use dstack_storage::{EngineKind, LogStore, LogWriter, RecordKey, StoreConfig};
 use dstack_test_cluster::cluster::Cluster;
-use dstack_test_cluster::{genesis, messages};
+use dstack_test_keys::{genesis, messages};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -22,8 +22,9 @@ use dstack_prpc::kms::{AppKeyResponse, GetAppKeyRequest};
 use dstack_ratls::CertifiedIdentity;
 use dstack_ratls::prpc_client::{RpcCallError, RpcClient, RpcTarget, ServerTrust};
 use dstack_rules::{Answer, Call, Event, Key, Receipt};
-use dstack_test_cluster::workload::{Workload, compose_file, key_requests, request};
-use dstack_test_cluster::{cluster, messages, system_now};
+use dstack_test_keys::{genesis, messages};
+use dstack_traffic::system_now;
+use dstack_traffic::workload::{Workload, compose_file, key_requests, request};
 use ed25519_dalek::SigningKey;
 use serde::Deserialize;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
@@ -154,10 +155,9 @@ impl App {
             nodes.push(Node { seat: Seat(node.seat), native: node.address, legacy, client: guest.client_with(&node.url(), settings) });
         }
         let policy = AppPolicy {
-            compose_hashes: vec![hex::FromHex::from_hex(&measured.compose_hash)?],
             classes: vec![KeyClass::Disk, KeyClass::Env, KeyClass::K256, KeyClass::Custom],
             allow_legacy: true,
-            ..cluster::Cluster::policy()
+            ..genesis::policy(hex::FromHex::from_hex(&measured.compose_hash)?, dstack_emulator::guest_image())
         };
         let seed = std::fs::read_to_string(&cluster.operators.first().context("no operator")?.key)?;
         let operator = SigningKey::from_bytes(&hex::FromHex::from_hex(seed.trim())?);

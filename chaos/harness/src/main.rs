@@ -113,7 +113,7 @@ fn run(options: &Options) -> anyhow::Result<ExitCode> {
 
 fn exercise(testbed: &mut Testbed, rounds: &[Round], rate: u32) -> anyhow::Result<()> {
     testbed.form()?;
-    let runtime = dstack_test_cluster::workload::runtime();
+    let runtime = dstack_traffic::workload::runtime();
     let clients = runtime.block_on(Clients::start(&mut testbed.cluster, testbed.recorder.clone(), rate))?;
     testbed.recorder.say("the cluster has formed, and the workload runs");
     for (turn, round) in rounds.iter().enumerate() {

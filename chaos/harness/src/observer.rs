@@ -12,7 +12,7 @@ use anyhow::{Context as _, ensure};
 use dstack_processes::http;
 use dstack_protocol::codec::{Reader, sha256};
 use dstack_protocol::log::{CosignedTreeHead, RECORD_BYTES, Record};
-use dstack_protocol::{Epoch, NodeIndex, RootTag, Seat, Wire as _};
+use dstack_protocol::{Epoch, Generation, NodeIndex, RootTag, Seat, Wire as _};
 use dstack_rules::{Digest, Event, StopCause};
 use dstack_storage::segments::SegmentReader;
 use serde::Deserialize;
@@ -88,7 +88,7 @@ impl Status {
 
     /// The distance of the node's wall clock from the true time, in whole seconds, if the document has just arrived.
     pub(crate) fn clock_offset_s(&self) -> u64 {
-        self.state.log_time_ms.saturating_add_signed(self.state.log_time_age_ms).abs_diff(dstack_test_cluster::system_now().0) / 1000
+        self.state.log_time_ms.saturating_add_signed(self.state.log_time_age_ms).abs_diff(dstack_traffic::system_now().0) / 1000
     }
 
     pub(crate) fn epoch(&self) -> u64 {
@@ -105,7 +105,9 @@ impl Status {
         let State { t, epoch, pk_prf, ca_pub, id_pub, .. } = &self.state;
         let event = |(root, key): (RootTag, &Option<String>)| {
             let public_key = hex::decode(key.as_ref()?).ok()?;
-            Some(Event::Root { node, root, epoch: Epoch(*epoch), threshold: *t, public_key, holders: holders.clone() })
+            // The harness never replaces the roots.
+            let generation = Generation(0);
+            Some(Event::Root { node, generation, root, epoch: Epoch(*epoch), threshold: *t, public_key, holders: holders.clone() })
         };
         [(RootTag::Prf, pk_prf), (RootTag::Ca, ca_pub), (RootTag::Id, id_pub)].into_iter().filter_map(event).collect()
     }

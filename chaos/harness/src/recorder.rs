@@ -19,7 +19,7 @@ pub(crate) struct Recorder {
 
 impl Recorder {
     pub(crate) fn new() -> Self {
-        let began = (Instant::now(), dstack_test_cluster::system_now());
+        let began = (Instant::now(), dstack_traffic::system_now());
         Self { began, events: Arc::default(), ids: Arc::default(), bad_partials: Arc::default() }
     }
 

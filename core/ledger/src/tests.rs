@@ -34,10 +34,10 @@ use dstack_protocol::sign::{Basis, SignAsk, SignObject};
 use dstack_protocol::state::State;
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, Platform, RefusalCode, Seat, UnixMillis, Wire};
 use dstack_secret::Secret;
-use dstack_test_cluster::cluster::Cluster;
-use dstack_test_cluster::driver::Driver;
-use dstack_test_cluster::genesis::{self, APP, node_key, node_kind, operators};
-use dstack_test_cluster::{messages, signing_roots};
+use dstack_test_keys::genesis::{self, APP, node_key, node_kind, operators};
+use dstack_test_keys::messages;
+use dstack_test_ledger::driver::Driver;
+use dstack_test_ledger::signing_roots;
 use ed25519_dalek::{Signer as _, SigningKey};
 
 use crate::{Applied, ClusterDefinition, Effect, Formation, KmsMachine, Leaf, Machine, view};
@@ -139,8 +139,7 @@ impl World {
     }
 
     fn policy(rate: Rate) -> AppPolicy {
-        let (compose_hashes, os_images) = (vec![[4; 32]], vec![[5; 32]]);
-        AppPolicy { compose_hashes, os_images, classes: vec![KeyClass::K256], paths: vec![], rate, ..Cluster::policy() }
+        AppPolicy { classes: vec![KeyClass::K256], paths: vec![], rate, ..genesis::policy([4; 32], [5; 32]) }
     }
 
     fn intent(&self, nonce: u8) -> Intent {

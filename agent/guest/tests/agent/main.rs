@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use dstack_emulator::{SoftwareRoots, World};
 use dstack_protocol::RefusalCode;
-use dstack_test_cluster::scripted::{self, Cluster, Node, NodeBehaviour, PK_PRF};
+use dstack_scripted::{self as scripted, Cluster, Node, NodeBehaviour, PK_PRF};
 use serde_json::{Value, json};
 use sha3::Digest as _;
 

@@ -8,8 +8,8 @@ use dstack_protocol::log::{BeaconBody, CosignedTreeHead, Head, Record, RecordKin
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::Intent;
 use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, UnixMillis, Wire};
-use dstack_test_cluster::genesis::{document, key, node_key};
-use dstack_test_cluster::messages;
+use dstack_test_keys::genesis::{document, key, node_key};
+use dstack_test_keys::messages;
 use ed25519_dalek::{Signer, SigningKey};
 
 const START_MS: u64 = 1_790_000_000_000;

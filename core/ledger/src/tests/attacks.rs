@@ -4,7 +4,7 @@
 
 use dstack_protocol::governance::{Mono, policy_hash};
 use dstack_protocol::state::{AdmitRow, Blob, Members, ProofRow, SeatRow};
-use dstack_test_cluster::genesis::key as stranger;
+use dstack_test_keys::genesis::key as stranger;
 
 use super::*;
 

@@ -5,7 +5,7 @@ use dstack_protocol::ceremony::{CeremonyKind, ComplainBody, JoinBody};
 use dstack_protocol::custodians::{Custodian, Custodians, ProveBody};
 use dstack_protocol::limits::PROOF_EVERY_MS;
 use dstack_protocol::state::PackageRow;
-use dstack_test_cluster::custodians::{back_up, key, name, verdict};
+use dstack_test_ledger::custodians::{back_up, key, name, verdict};
 use dstack_threshold::dkg::EncryptionKey;
 use dstack_threshold::prf::PrfShare;
 

@@ -19,9 +19,11 @@ use dstack_protocol::state::{AdmitRow, AttemptRow, Blob, State};
 use dstack_protocol::{ClusterId, NodeIndex, RootTag, Wire as _};
 use dstack_secret::SecretBytes;
 use dstack_tee::Device as _;
-use dstack_test_cluster::driver::Driver;
-use dstack_test_cluster::genesis::{self, node_key, operators};
-use dstack_test_cluster::{custodians, messages, system_now};
+use dstack_test_keys::genesis::{self, node_key, operators};
+use dstack_test_keys::messages;
+use dstack_test_ledger::custodians;
+use dstack_test_ledger::driver::Driver;
+use dstack_traffic::system_now;
 use ed25519_dalek::Signer as _;
 
 use super::memory;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use dstack_emulator::{SoftwareRoots, World};
 use dstack_protocol::RefusalCode;
-use dstack_test_cluster::scripted::{APP, Cluster, IDENTITY, Node, NodeBehaviour, PK_PRF};
+use dstack_scripted::{APP, Cluster, IDENTITY, Node, NodeBehaviour, PK_PRF};
 use k256::ecdsa::{RecoveryId, Signature, SigningKey, VerifyingKey};
 use serde_json::{Value, json};
 use sha3::{Digest as _, Keccak256};

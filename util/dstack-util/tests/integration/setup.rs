@@ -12,7 +12,7 @@ use dstack_attest::VerifiedIdentity;
 use dstack_emulator::local_provider::{LocalProvider, mr_enclave};
 use dstack_emulator::{SoftwareRoots, World};
 use dstack_protocol::codec::sha256;
-use dstack_test_cluster::scripted::{self, APP, CLUSTER, Cluster, PK_PRF};
+use dstack_scripted::{self as scripted, APP, CLUSTER, Cluster, PK_PRF};
 use dstack_util::machine::{Machine, events_below};
 use serde_json::{Value, json};
 

@@ -335,7 +335,7 @@ fn a_host_cannot_hide_a_revocation_list_in_the_saved_collateral() {
     let bundle = |lists| CollateralBundle::compose(&BTreeMap::new(), &dstack_attest::X509Pool::new(Vec::new(), lists).unwrap()).unwrap();
     let is_used = |first: &CollateralBundle, saved: &CollateralBundle| {
         let software_roots = roots.iter().map(|root| *root.spki_sha256()).collect();
-        let genesis = Genesis { software_roots, collateral_id: collateral_id(first.bytes()), ..dstack_test_cluster::genesis::document(3) };
+        let genesis = Genesis { software_roots, collateral_id: collateral_id(first.bytes()), ..dstack_test_keys::genesis::document(3) };
         let definition = ClusterDefinition::new(&genesis.encode(), first.bytes()).unwrap().with_roots(roots.clone()).unwrap();
         std::fs::write(dir.path().join(SAVED_FILE), saved.bytes()).unwrap();
         first_collateral(&config(&dir, &[]), &definition, AMD_NOW).unwrap().id() == saved.id()

@@ -38,7 +38,8 @@ use crate::config::DstackConfig;
 use dstack_test_cluster::cluster::{APP, Cluster, DeviceEvidence, copy};
 use dstack_test_cluster::holders::Node;
 use dstack_test_cluster::peers::{InProcess, PeerBehaviour};
-use dstack_test_cluster::{client::boot, signing_roots, system_now};
+use dstack_test_cluster::{client::boot, system_now};
+use dstack_test_ledger::signing_roots;
 
 /// The app's env public key, as the log would hold it.
 pub(super) const ENVPUB: [u8; 32] = [0x42; 32];

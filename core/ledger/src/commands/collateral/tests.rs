@@ -40,7 +40,7 @@ impl World {
         let genesis = Genesis {
             software_roots: Vec::from_iter(std::collections::BTreeSet::from_iter(trusted.iter().map(|root| *root.spki_sha256()))),
             collateral_id: collateral_id(first.bytes()),
-            ..dstack_test_cluster::genesis::document(1)
+            ..dstack_test_keys::genesis::document(1)
         };
         let definition = Arc::new(ClusterDefinition::new(&genesis.encode(), first.bytes()).unwrap().with_roots(trusted).unwrap());
         let mut machine = KmsMachine::new(Arc::clone(&definition));

@@ -9,7 +9,7 @@ use dstack_protocol::genesis::{Genesis, collateral_id};
 use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::recovery::{Export, Recover, RecoveryFile};
 use dstack_protocol::upgrade::Format;
-use dstack_test_cluster::custodians::key as custodian_key;
+use dstack_test_ledger::custodians::key as custodian_key;
 
 use super::roster::Life;
 use super::*;

@@ -11,11 +11,12 @@ use dstack_protocol::policy::{AppPolicy, GpuRules, Rate, TcbRules};
 use dstack_protocol::release::KeyClass;
 use dstack_protocol::rpc::PATH_GOVERNANCE;
 use dstack_protocol::{AppId, Platform, RefusalCode, TcbStatus, Wire as _};
+use dstack_test_keys::messages;
 use ed25519_dalek::SigningKey;
 use futures::future::join_all;
 
+use crate::system_now;
 use crate::workload::{Workload, post, refusal, runtime};
-use crate::{messages, system_now};
 
 /// Proposals that are sent to one node at a time.
 const SENDERS_OF_NODE: usize = 24;

@@ -1,9 +1,11 @@
-//! Genesis document and signing keys of every test cluster.
+//! Genesis document, signing keys and app policy of every test cluster.
 //!
-//! Both are the same in every run. A test changes the fields that it is about with `Genesis { …, ..document(n) }`.
+//! All are the same in every run. A test changes the fields that it is about with `Genesis { …, ..document(n) }`.
 
 use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, SeatGrant, collateral_id};
-use dstack_protocol::{AppId, Platform, Seat};
+use dstack_protocol::policy::{AppPolicy, GpuRules, PathRule, Rate, TcbRules};
+use dstack_protocol::release::KeyClass;
+use dstack_protocol::{AppId, Platform, Seat, TcbStatus};
 use ed25519_dalek::SigningKey;
 
 /// The app that tests register and that their guests run.
@@ -56,5 +58,26 @@ pub fn document(n: u16) -> Genesis {
         software_roots: vec![],
         seats: (1..=n).map(grant).collect(),
         collateral_id: collateral_id(COLLATERAL),
+    }
+}
+
+/// The policy of an app that runs one compose document under one OS image.
+pub fn policy(compose_hash: [u8; 32], os_image: [u8; 32]) -> AppPolicy {
+    AppPolicy {
+        name: "web".into(),
+        platforms: vec![Platform::Tdx],
+        compose_hashes: vec![compose_hash],
+        any_os_image: false,
+        os_images: vec![os_image],
+        tcb_allowed: vec![TcbStatus::UpToDate],
+        classes: vec![KeyClass::Disk, KeyClass::K256, KeyClass::Custom],
+        paths: vec![PathRule::Prefix("db/".into())],
+        rate: Rate { per_second: 1000, burst: 100_000 },
+        session_ms: 3_600_000,
+        allow_legacy: false,
+        tcb: TcbRules::default(),
+        ask_authority: false,
+        boot_only: vec![],
+        gpu: GpuRules::default(),
     }
 }

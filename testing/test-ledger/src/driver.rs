@@ -8,13 +8,12 @@ use dstack_protocol::governance::{Action, ActionKind, Entry, Object};
 use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RefusalCode, RootTag, Wire as _};
 use dstack_secret::Secret;
+use dstack_test_keys::genesis::{node_key, operators};
+use dstack_test_keys::messages::{self, Beacon};
 use dstack_threshold::dkg::{Checked, EncryptionKey, RootRun};
 use dstack_threshold::prf::PrfShare;
 
-use crate::genesis::{node_key, operators};
-use crate::messages::{self, Beacon};
-
-/// A ledger that a test drives with the keys of [`crate::genesis`]. A step that returns no refusal code panics if it is refused.
+/// A ledger that a test drives with the keys of [`dstack_test_keys::genesis`]. A step that returns no refusal code panics if it is refused.
 ///
 /// This is a trait over protocol types so that the ledger's unit tests can implement it for their own build of `KmsMachine`. They edit its
 /// private state, which no other build allows.

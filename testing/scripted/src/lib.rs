@@ -2,6 +2,7 @@
 //!
 //! TLS, evidence, partials and receipts are real. There is no ledger, because the known answers need a fixed cluster id and root secret,
 //! which no genesis document and no key generation can produce. Each node and share holder can be made to misbehave.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failed step fails the test")]
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -34,17 +35,16 @@ use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, Refusal, R
 use dstack_ratls::attest_verifier::{Beacons, TrustMaterial};
 use dstack_ratls::server::{AttestedClient, Setup};
 use dstack_ratls::{AttestVerifier, CertificateSource, CertifiedIdentity, ClientPeer, HelloIdentity, Limits, Now, Server};
+use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_secret::Secret;
 use dstack_tee::software::protocol::{HexArray, HexBytes};
 use dstack_tee::{Boot, Device};
+use dstack_test_keys::genesis;
 use dstack_threshold::answer::{AnswerContext, seal_partial};
 use dstack_threshold::prf::{Batch, PrfShare, evaluate};
 use p256::ecdsa::signature::Verifier as _;
 use p256::pkcs8::DecodePublicKey as _;
 use tokio_util::sync::CancellationToken;
-
-pub use crate::signing_roots::IDENTITY;
-use crate::{genesis, random, signing_roots, system_now};
 
 /// Cluster, app and secret are those of the known answers in threshold.md §1.5.
 pub const CLUSTER: ClusterId = ClusterId([0x11; 32]);
@@ -52,6 +52,8 @@ pub const APP: AppId = AppId([0x22; 20]);
 const SECRET: &str = "e6f73f344b79b379f1a0dd37e07ff62e38d9f71345ce62ae3a9bc60b04ccd909";
 const SLOPE: &str = "222a5e897cf59db8145db8d16e597e8facb80ae7d4e26d9881aa6f61d645fc0e";
 pub const PK_PRF: &str = "c803e2cc6b05fc15064549b5920659ca4a77b2cca6f04f6b357009335476ad4e";
+/// The secp256k1 secret key of root `id`.
+pub const IDENTITY: [u8; 32] = [78; 32];
 const THRESHOLD: usize = 2;
 const HOLDERS: u16 = 3;
 const EPOCH: Epoch = Epoch(1);
@@ -332,6 +334,16 @@ impl Cluster {
     }
 }
 
+pub fn system_now() -> UnixMillis {
+    SystemClock::new().now()
+}
+
+fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).unwrap();
+    bytes
+}
+
 type Answer = (StatusCode, Vec<u8>);
 
 fn refuse(code: RefusalCode, expected: &str, got: &str) -> Answer {
@@ -426,7 +438,9 @@ async fn serve_app_key(
     let proven = dstack_attest::verify(&claim.evidence, &context).unwrap();
     assert_eq!((proven.report_data(), proven.app_id()), (&claim.report_data(&CLUSTER), Some(claim.app_id)));
     dstack_certificates::identity::verify_plain(&claim.app_pk, &claim.digest(&CLUSTER), &claim.sig).unwrap();
-    (StatusCode::OK, signing_roots::sign_digest(&claim.object().identity_digest().unwrap()))
+    let identity = k256::ecdsa::SigningKey::from_slice(&IDENTITY).unwrap();
+    let (signature, recovery) = identity.sign_prehash_recoverable(&claim.object().identity_digest().unwrap());
+    (StatusCode::OK, [signature.to_bytes().as_slice(), &[recovery.to_byte()]].concat())
 }
 
 async fn serve_release(

@@ -3,9 +3,8 @@
 use dstack_certificates::{PublicKey, issue};
 use dstack_protocol::state::{AskRow, Blob, RootRow, State};
 use dstack_protocol::{Generation, RootTag};
+use dstack_test_keys::genesis::key;
 use ed25519_dalek::Signer as _;
-
-use crate::genesis::key;
 
 /// The secp256k1 secret key of root `id`.
 pub const IDENTITY: [u8; 32] = [78; 32];
@@ -35,7 +34,7 @@ pub fn sign(state: &State, ask: &AskRow) -> Vec<u8> {
 }
 
 /// `r ‖ s ‖ v` by root `id`.
-pub(crate) fn sign_digest(digest: &[u8; 32]) -> Vec<u8> {
+fn sign_digest(digest: &[u8; 32]) -> Vec<u8> {
     let (signature, recovery) = k256::ecdsa::SigningKey::from_slice(&IDENTITY).unwrap().sign_prehash_recoverable(digest);
     [signature.to_bytes().as_slice(), &[recovery.to_byte()]].concat()
 }
