@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_attest::VerifiedIdentity;
 use dstack_policy::Permit;
@@ -26,6 +26,7 @@ use dstack_release::requester::expected_intent_id;
 use dstack_release::session::check_evidence_hash;
 use dstack_release::{AuthenticatedAsk, Possessed};
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use crate::authority::{self, Origin, OwnAuthority};
 use crate::metrics;

@@ -10,7 +10,7 @@ mod pace;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::intent_batch::IntentBatch;
@@ -21,6 +21,7 @@ use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode};
 use dstack_threshold::node_key::NodeKey;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::Instant;
 
 use self::pace::Pace;
 use crate::mailbox::full;
@@ -225,7 +226,7 @@ impl Shared {
                 self.queued.notified().await;
             }
         };
-        let _gathered_or_late = tokio::time::timeout_at(until.into(), gathered).await;
+        let _gathered_or_late = tokio::time::timeout_at(until, gathered).await;
     }
 
     fn answer(self: &Arc<Self>, batch: Vec<Waiting>, answer: Result<CommandAnswer, Refusal>) {
@@ -268,7 +269,7 @@ impl Shared {
             if tokio::time::timeout(APPLY_TIMEOUT, async { while is_behind() && applied.changed().await.is_ok() {} }).await.is_err() {
                 return lagging.into_iter().for_each(|(waiting, pos)| reply(waiting, Err(behind(pos))));
             }
-            let posted_by = tokio::time::Instant::now() + RECEIPT_TIMEOUT;
+            let posted_by = Instant::now() + RECEIPT_TIMEOUT;
             for (waiting, pos) in lagging {
                 let shared = Arc::clone(&shared);
                 tokio::spawn(async move {
@@ -280,7 +281,7 @@ impl Shared {
     }
 
     /// The receipt of an intent that this node has applied.
-    async fn receipt(&self, intent: &Intent, pos: u64, posted_by: tokio::time::Instant) -> Result<Receipt, Refusal> {
+    async fn receipt(&self, intent: &Intent, pos: u64, posted_by: Instant) -> Result<Receipt, Refusal> {
         let mut applied = self.log.applied();
         let posted = async {
             loop {
@@ -307,7 +308,7 @@ impl Shared {
         if let Some(receipt) = self.receipt_cache.receipt(intent) {
             return Some(receipt);
         }
-        let (rebuild, intent, began) = (Arc::clone(&self.rebuild), intent.clone(), tokio::time::Instant::now());
+        let (rebuild, intent, began) = (Arc::clone(&self.rebuild), intent.clone(), Instant::now());
         let receipt = dstack_runtime::blocking::spawn(move || rebuild(&intent)).await.ok().flatten();
         self.receipt_cache.post(receipt.iter().cloned().collect());
         let pause = began.elapsed().min(RECEIPT_TIMEOUT).saturating_mul(REBUILD_PAUSE_FACTOR);

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_attest::VerifiedIdentity;
 use dstack_ledger::commands::intents::above_rate;
@@ -28,6 +28,7 @@ use dstack_secret::SecretBytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tracing::{Instrument as _, trace_span};
 
 use crate::adoption::Adoption;

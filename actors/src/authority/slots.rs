@@ -83,7 +83,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn no_device_or_node_takes_all_slots() {
         let (slots, mut held) = (Slots::default(), Vec::new());
         let mut flood = |sender: u16, devices: usize| {
@@ -93,7 +93,9 @@ mod tests {
             held.len()
         };
         assert_eq!([flood(1, 1), flood(1, 2), flood(1, 100), flood(2, 100), flood(3, 100)], [8, 16, 32, 64, 64]);
+        let began = tokio::time::Instant::now();
         assert_eq!(slots.take(Origin::Recheck, "0").await.unwrap_err().code, RefusalCode::Overloaded);
+        assert_eq!(began.elapsed(), WAIT_MAX);
         drop(slots.try_take_for_renewal().unwrap());
         held.clear();
         let _slot = slots.try_take_for_renewal();

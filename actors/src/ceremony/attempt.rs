@@ -6,13 +6,14 @@
 //! Source: threshold.md §3, §4.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_ledger::runs::Runs;
 use dstack_protocol::ceremony::{CeremonyKind, Message, MessageKind, Open, ReadyBody};
 use dstack_protocol::{Generation, NodeIndex, Refusal, RefusalCode, RootTag, Wire as _};
 use dstack_threshold::dkg::{Checked, RootRun, Stage};
 use dstack_threshold::share::ShareId;
+use tokio::time::Instant;
 use tracing::warn;
 
 use super::joins::{self, OwnJoin};

@@ -1,7 +1,6 @@
 //! The leader's part in ceremonies: it gathers the view, and proposes the planner's act.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
 
 use dstack_ledger::health::participant_name;
 use dstack_ledger::planner::{self, View};
@@ -9,6 +8,7 @@ use dstack_protocol::NodeIndex;
 use dstack_protocol::ceremony::StepKind;
 use dstack_protocol::command::Command;
 use dstack_protocol::state::State;
+use tokio::time::Instant;
 use tracing::{error, info};
 
 use super::observation::Progress;

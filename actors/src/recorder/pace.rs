@@ -5,9 +5,10 @@
 //!
 //! Source: ADR 0060, 0062.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_protocol::limits::INTENT_BATCH_MAX;
+use tokio::time::Instant;
 
 /// The majority is near if the fastest recent commit took less.
 const NEAR: Duration = Duration::from_millis(20);

@@ -16,7 +16,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_ledger::view;
 use dstack_protocol::codec::{Wire as _, sha256};
@@ -25,6 +25,7 @@ use dstack_protocol::rpc::{PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_PAIR_DONE};
 use dstack_protocol::state::State;
 use dstack_protocol::{Generation, NodeIndex, Refusal, RefusalCode, RootTag, Seat};
 use dstack_threshold::share::has_pairwise_setup;
+use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 use super::pairwise::{Members, Setups};

@@ -103,7 +103,7 @@ fn k2_a_guest_that_hides_its_boot_is_not_the_app_that_it_names_later() {
 #[test]
 fn s4_an_intent_that_nobody_released_gives_no_app_ca() {
     run(async {
-        let cluster = Cluster::new(3, 0);
+        let cluster = Cluster::new(3, 0).without_identity();
         assert_eq!(cluster.govern(ActionKind::SetAppPolicy, Object::App(APP), Cluster::legacy_policy().encode()), None);
         let net = Net::new();
         let members = Member::formed(&cluster, &net).await;

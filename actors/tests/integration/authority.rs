@@ -1,6 +1,7 @@
 //! Tests of policies that require the webhook authority.
 //!
-//! Each node queries its own authority and gives no partial without its approval.
+//! Each node queries its own authority and gives no partial without its approval. The queries are real HTTP requests on threads of
+//! their own, so the clock is stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use dstack_test_cluster::client::{AppKey, Client};
 use dstack_test_cluster::cluster::{APP, Cluster, copy};
 use dstack_test_cluster::holders::Node;
 use dstack_test_cluster::peers::{InProcess, PeerBehaviour};
-use dstack_test_cluster::run;
+use dstack_test_cluster::stopped_clock::{run, until};
 use futures::future::join_all;
 
 const CLIENT: Origin = Origin::Sender(NodeIndex(0));
@@ -44,7 +45,8 @@ struct World {
 }
 
 fn client_of(server: &AuthSimple) -> Authority {
-    let (timeout, roots) = (Duration::from_secs(5), Vec::new());
+    // This timeout runs in real time. No test needs it to expire.
+    let (timeout, roots) = (Duration::from_secs(300), Vec::new());
     Authority::new(Settings { url: Some(server.url()), api: Api::Auto, timeout, lease: LEASE, token: None, roots, plain_http: false })
         .unwrap()
 }
@@ -237,7 +239,7 @@ fn within_its_lease_a_yes_needs_nobody_and_after_it_silence_is_a_no() {
 
         // The port may be taken meanwhile by another test's connection for a moment.
         for port in ports {
-            let server = dstack_test_cluster::until("the port", || AuthSimple::start(port, lists.clone()).ok()).await;
+            let server = until("the port", || AuthSimple::start(port, lists.clone()).ok()).await;
             w.authorities.push(server);
         }
         assert_eq!(w.code().await, None, "back");
@@ -268,16 +270,16 @@ fn a_lease_in_use_is_renewed_beside_the_request_that_finds_it_old() {
         server.hold(true);
         set_age(8_000);
         assert_eq!(w.code().await, None);
-        dstack_test_cluster::until("the renewal's query", || (server.received() > received).then_some(())).await;
+        until("the renewal's query", || (server.received() > received).then_some(())).await;
         set_age(10_000);
         assert!(leased().is_none());
         server.hold(false);
-        dstack_test_cluster::until("the extended lease", leased).await;
+        until("the extended lease", leased).await;
 
         // A denial at the next renewal ends the lease before its 18 s.
         w.forget_app(&[1]);
         set_age(15_900);
-        dstack_test_cluster::until("the lease's end", || leased().is_none().then_some(())).await;
+        until("the lease's end", || leased().is_none().then_some(())).await;
         assert_eq!(w.code().await, Some(RefusalCode::AuthorityDenied));
     });
 }
@@ -369,7 +371,7 @@ fn requests_about_a_guest_that_come_while_it_is_asked_about_share_the_answer() {
         let (request, _) = w.guest.request(&w.cluster, w.disk());
         let (of_certificates, _) = w.guest.request(&w.cluster, vec![KeyRequest::new(KeyClass::P256, vec![]).unwrap()]);
         let of_certificates = ReleaseRequest { mode: Mode::Legacy, ..of_certificates };
-        let received = |wanted: usize| dstack_test_cluster::until("the question", move || (server.received() == wanted).then_some(()));
+        let received = |wanted: usize| until("the question", move || (server.received() == wanted).then_some(()));
 
         // Twenty concurrent requests share a query, although the first gives up. The guest's boot state needs a second query.
         server.hold(true);
@@ -474,7 +476,7 @@ fn a_flood_of_queries_delays_only_its_own_device_and_sender() {
             let asked = own.permit(&request, &guests[guest], tickets[ticket].as_ref(), Origin::Sender(NodeIndex(sender)));
             Box::pin(tokio::task::unconstrained(asked))
         };
-        let received = |wanted: usize| dstack_test_cluster::until("the queries", move || (server.received() == wanted).then_some(()));
+        let received = |wanted: usize| until("the queries", move || (server.received() == wanted).then_some(()));
         permit(0, 0, 2).await.unwrap();
 
         // Node 2 varies the measurements and tickets of one device. Eight queries start, and the others wait.

@@ -16,7 +16,7 @@ use dstack_release::AuthenticatedAsk;
 use dstack_release::clearance::{Clearance, HolderView, clear};
 use dstack_test_cluster::client::{Client, open};
 use dstack_test_cluster::cluster::{Cluster, copy};
-use dstack_test_cluster::{run, until};
+use dstack_test_cluster::{run, stopped_clock};
 use dstack_threshold::share::ShareId;
 
 /// Blocks verification until the test opens it.
@@ -48,7 +48,7 @@ fn overloaded<T>(answer: Result<T, Refusal>) {
 
 #[test]
 fn a_full_verifier_refuses_early_and_recovers() {
-    run(async {
+    stopped_clock::run(async {
         let cluster = Cluster::new(3, 0);
         let client = Client::new(&cluster, "guest");
         let latch = Arc::new(Latch::default());
@@ -64,10 +64,10 @@ fn a_full_verifier_refuses_early_and_recovers() {
         let running: Vec<_> = (0..2)
             .map(|_| {
                 let (pool, evidence) = (pool.clone(), Arc::clone(&evidence));
-                actix::spawn(async move { pool.verify(evidence, id).await })
+                tokio::spawn(async move { pool.verify(evidence, id).await })
             })
             .collect();
-        until("both to enter", || (pool.free() == 0).then_some(())).await;
+        stopped_clock::until("both to enter", || (pool.free() == 0).then_some(())).await;
         overloaded(pool.verify(Arc::clone(&evidence), id).await);
         overloaded(pool.verify(Arc::clone(&evidence), id).await);
         latch.open();
@@ -131,7 +131,7 @@ fn a_full_share_holder_refuses_early_and_recovers() {
 
 #[test]
 fn a_partial_opens_for_the_client_alone_and_for_its_request_alone() {
-    run(async {
+    stopped_clock::run(async {
         let (cluster, shares) = Cluster::with_root(3);
         let client = Client::new(&cluster, "guest");
         let pool = ShareHolderPool::start(2, 8, cluster.id);

@@ -24,7 +24,7 @@ async fn stage(cluster: &Cluster, attempt: u32, wanted: Stage) {
     until("a stage of the run", || {
         cluster.log.read(|state| {
             let row = state.attempt.as_ref().filter(|row| row.open.attempt == attempt)?;
-            RootTag::ALL.into_iter().try_for_each(|root| (run_of(state, &cluster.id, row, root)?.stage() == wanted).then_some(()))
+            cluster.root_tags.iter().try_for_each(|root| (run_of(state, &cluster.id, row, *root)?.stage() == wanted).then_some(()))
         })
     })
     .await;
@@ -70,7 +70,7 @@ fn three_nodes_make_a_root_and_release_from_it() {
 #[test]
 fn a_restart_in_the_middle_ends_the_attempt_and_the_next_one_succeeds() {
     run(async {
-        let cluster = Cluster::new(3, 0);
+        let cluster = Cluster::new(3, 0).without_identity();
         let net = Net::new();
         let first = Member::honest(&cluster, &net, 1);
         let third = Member::honest(&cluster, &net, 3);
@@ -122,7 +122,7 @@ fn a_node_that_restarts_later_opens_its_sealed_share() {
 #[test]
 fn a_join_with_anothers_evidence_gets_no_ready() {
     run(async {
-        let cluster = Cluster::new(3, 0);
+        let cluster = Cluster::new(3, 0).without_identity();
         let net = Net::new();
         let first = Member::honest(&cluster, &net, 1);
         let second = Member::honest(&cluster, &net, 2);
@@ -211,9 +211,12 @@ fn a_restart_after_ready_costs_nothing_where_the_share_was_sealed() {
         let cluster = Cluster::new(3, 0);
         let net = Net::new();
         let mut members: Vec<Member> = (1..=3).map(|seat| Member::honest(&cluster, &net, seat)).collect();
+        // Without a leader the attempt stays open, so the restart falls between the node's Ready and the switch.
+        until("the attempt", || cluster.log.read(|state| state.attempt.as_ref().map(|_| ()))).await;
+        members[0].log.set_leads(false);
         until("node 3 to be ready for all roots", || {
             cluster.log.read(|state| {
-                let row = state.attempt.as_ref().or_else(|| state.ceremonies.get(&1))?;
+                let row = state.attempt.as_ref()?;
                 let ready = row.messages.iter().filter(|m| m.kind == MessageKind::Ready && m.index == NodeIndex(3)).count();
                 (ready == 3).then_some(())
             })
@@ -221,6 +224,8 @@ fn a_restart_after_ready_costs_nothing_where_the_share_was_sealed() {
         .await;
         let files = members.pop().unwrap().kill();
         members.push(Member::start(&cluster, &net, 3, Arc::clone(&cluster.machines[2]), files));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        members[0].log.set_leads(true);
         assert_eq!(roots_in_force(&cluster).await, 1);
         for (index, member) in (1..).zip(&members) {
             holds(member, index).await;

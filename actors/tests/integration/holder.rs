@@ -1,6 +1,7 @@
 //! Tests of a share holder against faulty coordinators and clients.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use dstack_actors::holder::Holder;
 use dstack_actors::share_holder::ShareHolderPool;
@@ -11,6 +12,7 @@ use dstack_test_cluster::client::{Client, open};
 use dstack_test_cluster::cluster::{APP, Cluster, copy};
 use dstack_test_cluster::holders::Node;
 use dstack_test_cluster::run;
+use tokio::time::Instant;
 
 const TEN_YEARS_MS: u64 = 315_360_000_000;
 
@@ -93,9 +95,9 @@ fn no_partial_without_an_ask_or_without_a_committed_intent() {
         w.holder().ask(w.client.ask(&uncommitted), NodeIndex(0)).await.unwrap();
         let intent_id = uncommitted.intent(NodeIndex(0)).id();
         assert_eq!(w.refused_go(Go { intent_id, pos: 0 }).await.code, RefusalCode::IntentUnknown);
-        let size = w.cluster.log.size();
+        let (size, began) = (w.cluster.log.size(), Instant::now());
         let refusal = w.refused_go(Go { intent_id, pos: size }).await;
-        assert_eq!(refusal.code, RefusalCode::NotYet, "not applied within 500 ms");
+        assert_eq!((refusal.code, began.elapsed()), (RefusalCode::NotYet, Duration::from_millis(500)));
         assert!(refusal.retry_after_ms > 0);
     });
 }
@@ -108,13 +110,13 @@ fn a_go_that_comes_before_its_entry_waits_for_it() {
         w.holder().ask(w.client.ask(&request), NodeIndex(0)).await.unwrap();
         let intent = request.intent(NodeIndex(0));
         let early = Go { intent_id: intent.id(), pos: w.cluster.log.size() };
+        let (began, lag) = (Instant::now(), Duration::from_millis(150));
         let later = async {
-            tokio::time::sleep(std::time::Duration::from_millis(150)).await;
+            tokio::time::sleep(lag).await;
             assert_eq!(w.commit(&intent), early);
         };
-        // The commit is polled first, so that it precedes the holder's timeout even after a stall.
         let ((), out) = futures::join!(later, w.holder().go(early));
-        assert_eq!(out.unwrap().index, NodeIndex(1));
+        assert_eq!((out.unwrap().index, began.elapsed()), (NodeIndex(1), lag));
     });
 }
 

@@ -3,7 +3,6 @@
 //! The node that terminates a guest's TLS acts as its own client, and its peers verify everything that it sends.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use dstack_actors::combine::{Combine, OwnRequest, ServedKey, Wanted};
 use dstack_actors::ports::Peers;
@@ -22,6 +21,7 @@ use dstack_test_cluster::run;
 use dstack_threshold::combine::Combiner;
 use dstack_threshold::keys::derive;
 use dstack_threshold::prf::{Batch, PrfShare};
+use tokio::time::Instant;
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -157,7 +157,7 @@ fn a_silent_peer_costs_one_delay_and_a_liar_is_replaced() {
         let began = Instant::now();
         let peers = InProcess::measured(w.peers(&[(2, PeerBehaviour::Silent)]), &[(2, 1), (3, 5)]);
         assert_eq!(bytes(&w.served(1, peers).await.unwrap()), honest);
-        assert!(began.elapsed() < HEDGE_AFTER_FIRST + Duration::from_secs(2));
+        assert_eq!(began.elapsed(), HEDGE_AFTER_FIRST);
         assert_eq!(w.cluster.log.size(), size + 2);
 
         // One partial has a valid proof for a wrong key; another does not decrypt.
@@ -165,12 +165,10 @@ fn a_silent_peer_costs_one_delay_and_a_liar_is_replaced() {
         let noise = Out { index: NodeIndex(2), epoch: Epoch(1), kem: [1; 32], ct: vec![2; 64] };
         for behaviour in [PeerBehaviour::Honest(Arc::clone(&liar.holder)), PeerBehaviour::Replies(noise.encode())] {
             let size = w.cluster.log.size();
-            let other = PeerBehaviour::Behind(Arc::clone(&w.nodes[2].holder), Seat(2));
-            let peers = InProcess::measured(w.peers(&[(2, behaviour), (3, other)]), &[(2, 1), (3, 5)]);
+            let peers = InProcess::measured(w.peers(&[(2, behaviour)]), &[(2, 1), (3, 5)]);
             assert_eq!(bytes(&w.served(1, peers.clone()).await.unwrap()), honest);
             assert_eq!(w.cluster.log.size(), size + 2, "the same request again: recorded once");
-            let sent_go = peers.reached(PATH_PEER_GO);
-            assert!(sent_go.contains(&Seat(2)) && sent_go.contains(&Seat(3)), "{sent_go:?}");
+            assert_eq!(peers.reached(PATH_PEER_GO), [2, 3].map(Seat));
         }
         // Nobody is left to take its place.
         let manners = [(2, PeerBehaviour::Honest(Arc::clone(&liar.holder))), (3, PeerBehaviour::Refuses(RefusalCode::ShuttingDown))];
@@ -189,27 +187,22 @@ fn known_outputs_are_compared_and_a_liar_is_named_one_round_later() {
         // The outputs are cached now. Each request has its own intent, and another holder answers.
         for near in [2, 3] {
             let size = w.cluster.log.size();
-            let far = PeerBehaviour::Behind(Arc::clone(&w.nodes[usize::from(4 - near)].holder), Seat(near));
-            let peers = InProcess::measured(w.peers(&[(5 - near, far)]), &[(near, 1), (5 - near, 5)]);
+            let peers = InProcess::measured(w.peers(&[]), &[(near, 1), (5 - near, 5)]);
             combine.coordinator = w.nodes[0].coordinator(peers.clone(), 8);
             assert_eq!(bytes(&served(&combine).await), first);
             assert_eq!(w.cluster.log.size(), size + 2, "the intent, after the batch signature");
-            assert!(peers.reached(PATH_PEER_GO).contains(&Seat(near)));
+            assert_eq!(peers.reached(PATH_PEER_GO), [Seat(near)]);
         }
         // A faulty holder is asked once without and once with proofs, and is then replaced.
         let liar = Node::start(&w.cluster, 2, with_index(&w.shares[2], NodeIndex(2)));
         let noise = Out { index: NodeIndex(2), epoch: Epoch(1), kem: [1; 32], ct: vec![2; 64] };
         for behaviour in [PeerBehaviour::Honest(Arc::clone(&liar.holder)), PeerBehaviour::Replies(noise.encode())] {
             let size = w.cluster.log.size();
-            let other = PeerBehaviour::Behind(Arc::clone(&w.nodes[2].holder), Seat(2));
-            let peers = InProcess::measured(w.peers(&[(2, behaviour), (3, other)]), &[(2, 1), (3, 500)]);
+            let peers = InProcess::measured(w.peers(&[(2, behaviour)]), &[(2, 1), (3, 500)]);
             combine.coordinator = w.nodes[0].coordinator(peers.clone(), 8);
             assert_eq!(bytes(&served(&combine).await), first);
             assert_eq!(w.cluster.log.size(), size + 2, "the same request: recorded once");
-            let sent_go = peers.reached(PATH_PEER_GO);
-            let to = |seat| sent_go.iter().filter(|reached| **reached == Seat(seat)).count();
-            // It is usually asked twice, but on a busy machine seat 3 may answer first.
-            assert!(to(2) >= 1 && to(3) >= 1, "{sent_go:?}");
+            assert_eq!(peers.reached(PATH_PEER_GO), [2, 2, 3].map(Seat));
         }
         // An output that is not cached needs proofs.
         let key_requests = vec![KeyRequest::new(KeyClass::P256, vec![]).unwrap()];

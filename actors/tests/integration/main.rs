@@ -1,4 +1,4 @@
-//! Tests of the actors, on the in-process cluster.
+//! Tests of the actors, on the in-process cluster and in virtual time.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 mod attacks;

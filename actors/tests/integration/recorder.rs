@@ -16,7 +16,7 @@ use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode, Wire a
 use dstack_test_cluster::cluster::{APP, Cluster};
 use dstack_test_cluster::holders::recorder;
 use dstack_test_cluster::log::Fault;
-use dstack_test_cluster::run;
+use dstack_test_cluster::{run, stopped_clock, until};
 use futures::future::{BoxFuture, FutureExt as _, join_all};
 
 const PLACES: u32 = IN_FLIGHT_MAX as u32;
@@ -41,11 +41,21 @@ async fn occupy(cluster: &Cluster, recorder: &Recorder) -> Vec<BoxFuture<'static
     let mut all = Vec::new();
     for nonce in 0..PLACES {
         all.push(recorder.record(intent(cluster, nonce), None).boxed());
-        while recorder.observed() != (Observed { queued: 0, in_flight: all.len() }) {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        until("a proposal", || (recorder.observed() == Observed { queued: 0, in_flight: all.len() }).then_some(())).await;
     }
     all
+}
+
+/// Advances a stopped clock until `future` is ready.
+async fn while_time_passes<T>(future: impl Future<Output = T>) -> T {
+    let mut future = std::pin::pin!(future);
+    loop {
+        tokio::select! {
+            biased;
+            output = &mut future => return output,
+            () = tokio::time::advance(Duration::from_millis(10)) => {}
+        }
+    }
 }
 
 fn start(cluster: &Cluster) -> Recorder {
@@ -67,9 +77,7 @@ fn intents_are_batched_while_slow_proposals_fill_every_place() {
             verify_receipt(&receipt, &intent(&cluster, nonce)).unwrap();
         }
         assert_eq!(cluster.log.batches(), vec![1, 1, 1, 1, 5]);
-        while recorder.observed().in_flight > 0 {
-            tokio::task::yield_now().await;
-        }
+        until("the proposals to end", || (recorder.observed().in_flight == 0).then_some(())).await;
         assert_eq!(recorder.observed().queued, 0);
     });
 }
@@ -187,7 +195,7 @@ fn after_a_restart_receipts_come_from_the_audit_log() {
 
 #[test]
 fn receipts_are_rebuilt_one_at_a_time_and_off_the_runtimes_thread() {
-    run(async {
+    stopped_clock::run(async {
         let (cluster, _) = Cluster::with_root(3);
         let first = start(&cluster);
         for nonce in 1..=3 {
@@ -203,10 +211,8 @@ fn receipts_are_rebuilt_one_at_a_time_and_off_the_runtimes_thread() {
         };
         let restarted = Recorder::new(cluster.author(1), cluster.log.node(true), cache, Arc::new(rebuild));
         let slow = restarted.record(intent(&cluster, 1), None);
-        while rebuilds.load(Ordering::SeqCst) == 0 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        let others = join_all([2, 3].map(|nonce| restarted.record(intent(&cluster, nonce), None))).await;
+        while_time_passes(stopped_clock::until("the rebuild", || (rebuilds.load(Ordering::SeqCst) > 0).then_some(()))).await;
+        let others = while_time_passes(join_all([2, 3].map(|nonce| restarted.record(intent(&cluster, nonce), None)))).await;
         let new = first.record(intent(&cluster, 4), None).await;
         gate.wait();
         assert!(others.into_iter().all(|answer| answer.is_err_and(|refusal| refusal.code == RefusalCode::Overloaded)));

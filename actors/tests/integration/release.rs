@@ -1,7 +1,7 @@
 //! Tests of whole releases with silent, refusing and malicious holders.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_actors::mailbox::FULL_RETRY_MS;
 use dstack_actors::ports::Peers;
@@ -10,7 +10,7 @@ use dstack_actors::share_holder::ShareHolderPool;
 use dstack_protocol::release::Out;
 use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO, ReleaseAnswer};
 use dstack_protocol::{Epoch, Generation, NodeIndex, RefusalCode, Seat, Wire as _};
-use dstack_release::hedging_delay::{HEDGE_AFTER_FIRST, HEDGE_AFTER_MAX};
+use dstack_release::hedging_delay::HEDGE_AFTER_FIRST;
 use dstack_test_cluster::client::{Client, combine, combine_certified};
 use dstack_test_cluster::cluster::{Cluster, copy, expected_outputs, with_index};
 use dstack_test_cluster::holders::Node;
@@ -18,6 +18,7 @@ use dstack_test_cluster::peers::{InProcess, PeerBehaviour};
 use dstack_test_cluster::run;
 use dstack_threshold::combine::CombineError;
 use dstack_threshold::prf::PrfShare;
+use tokio::time::Instant;
 
 struct World {
     cluster: Cluster,
@@ -45,8 +46,6 @@ impl World {
         let exclude: Vec<NodeIndex> = exclude.iter().map(|index| NodeIndex(*index)).collect();
         let (request, recipient) = self.client.request(&self.cluster, self.client.key_requests());
         let coordinator = self.nodes[0].coordinator(peers, 8);
-        // With the longest delay, an honest holder on a busy machine causes no hedge.
-        coordinator.hedging_delay.lock().unwrap().record(HEDGE_AFTER_MAX);
         let answer = coordinator.release(self.client.ask(&request), &exclude).await?;
         assert_eq!(answer.outs.len(), usize::from(self.cluster.log.read(|state| state.genesis.t)));
         let keys = combine(&self.cluster, &request, &recipient, &answer).unwrap();
@@ -83,7 +82,7 @@ fn one_silent_one_refusing_and_one_garbled_holder_do_not_stop_a_release() {
         let peers = InProcess::new(w.peers(&faulty));
         let began = Instant::now();
         w.release(peers.clone(), &[]).await.unwrap();
-        assert!(began.elapsed() < DEADLINE);
+        assert_eq!(began.elapsed(), HEDGE_AFTER_FIRST, "only the silent one is waited for");
         let reached = peers.reached(PATH_PEER_GO);
         assert!(reached.contains(&Seat(4)) && reached.contains(&Seat(7)), "the lost are replaced: {reached:?}");
         assert!(!reached.contains(&Seat(3)), "who refused the ask is not told to go");
@@ -175,9 +174,7 @@ fn a_silent_holder_costs_one_delay() {
         let peers = InProcess::measured(w.peers(&silent), &[(2, 1), (3, 5)]);
         let began = Instant::now();
         w.release(peers.clone(), &[]).await.unwrap();
-        let took = began.elapsed();
-        assert!(took >= HEDGE_AFTER_MAX, "{took:?}: seat 3 is asked only once seat 2 is late");
-        assert!(took < HEDGE_AFTER_MAX + Duration::from_secs(2), "{took:?}: far less than its connection's timeout of 3 s");
+        assert_eq!(began.elapsed(), HEDGE_AFTER_FIRST, "seat 3 is asked once seat 2 is late, long before its timeout");
         assert_eq!(peers.reached(PATH_PEER_GO), vec![Seat(3)]);
     });
 }
@@ -192,8 +189,7 @@ fn holders_that_take_the_ask_and_never_answer_cost_one_delay_together() {
         let peers = InProcess::measured(w.peers(&[(2, stalled.clone()), (3, stalled)]), &near);
         let began = Instant::now();
         w.release(peers.clone(), &[]).await.unwrap();
-        let took = began.elapsed();
-        assert!(took >= HEDGE_AFTER_MAX && took < Duration::from_secs(2), "{took:?}");
+        assert_eq!(began.elapsed(), HEDGE_AFTER_FIRST);
         let mut sent_go = peers.reached(PATH_PEER_GO);
         sent_go.sort_unstable();
         assert_eq!(sent_go, [2, 3, 4, 5, 6].map(Seat), "one more for each that is late; the last one rests");
@@ -205,20 +201,12 @@ fn a_node_without_a_share_coordinates_by_others() {
     run(async {
         let w = World::new(3);
         let bare = Node::with(&w.cluster, 1, ShareHolderPool::start(1, 4, w.cluster.id), w.cluster.verifier(), 4);
-        // A wait for its own holder would delay every release. A busy machine delays only some.
-        for _ in 0..100 {
-            let (request, recipient) = w.client.request(&w.cluster, w.client.key_requests());
-            let (coordinator, ask) = (bare.coordinator(InProcess::new(w.peers(&[])), 8), w.client.ask(&request));
-            let began = Instant::now();
-            let answer = coordinator.release(ask, &[]).await.unwrap();
-            let took = began.elapsed();
-            assert_eq!(answer.outs.iter().map(|out| out.index.0).collect::<Vec<_>>(), vec![2, 3]);
-            assert!(combine(&w.cluster, &request, &recipient, &answer).is_ok());
-            if took < HEDGE_AFTER_FIRST {
-                return;
-            }
-        }
-        panic!("it waits for its own holder");
+        let (request, recipient) = w.client.request(&w.cluster, w.client.key_requests());
+        let began = Instant::now();
+        let answer = bare.coordinator(InProcess::new(w.peers(&[])), 8).release(w.client.ask(&request), &[]).await.unwrap();
+        assert_eq!(began.elapsed(), Duration::ZERO, "it does not wait for its own holder");
+        assert_eq!(answer.outs.iter().map(|out| out.index.0).collect::<Vec<_>>(), vec![2, 3]);
+        assert!(combine(&w.cluster, &request, &recipient, &answer).is_ok());
     });
 }
 
@@ -296,10 +284,8 @@ fn the_deadline_ends_a_release_even_when_the_wall_clock_stands_still() {
         let peers = InProcess::new(w.peers(&[(2, slow.clone()), (3, slow)]));
         let began = Instant::now();
         let refusal = w.release(peers, &[]).await.unwrap_err();
-        let took = began.elapsed();
-        assert_eq!(refusal.code, RefusalCode::DeadlineExceeded);
+        assert_eq!((refusal.code, began.elapsed()), (RefusalCode::DeadlineExceeded, DEADLINE));
         assert!(refusal.code.retryable() && refusal.retry_after_ms > 0);
-        assert!(took >= DEADLINE && took < DEADLINE + Duration::from_secs(2), "{took:?}");
     });
 }
 

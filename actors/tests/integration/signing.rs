@@ -41,7 +41,7 @@ async fn claimed(member: &Member, claim: &AppPkClaim) -> Result<SignedRow, Refus
 #[test]
 fn the_root_certificate_is_signed_once_whoever_asks() {
     run(async {
-        let cluster = Cluster::new(3, 0);
+        let cluster = Cluster::new(3, 0).without_identity();
         let net = Net::new();
         let members = Member::formed(&cluster, &net).await;
         let (first, second) = tokio::join!(members[0].signing.sign(ROOT_CA), members[2].signing.sign(ROOT_CA));
@@ -59,7 +59,7 @@ fn the_root_certificate_is_signed_once_whoever_asks() {
 #[test]
 fn a_coordinator_that_is_overtaken_returns_the_stored_signature() {
     run(async {
-        let cluster = Cluster::new(3, 0);
+        let cluster = Cluster::new(3, 0).without_identity();
         let net = Net::new();
         let members = Member::formed(&cluster, &net).await;
         net.on_request(|(from, ..)| *from != Seat(3));
@@ -106,7 +106,7 @@ fn with_one_node_gone_and_one_that_hangs_up_in_the_middle_signatures_still_come(
 #[test]
 fn a_wrong_share_is_noticed_and_others_sign() {
     run(async {
-        let cluster = Cluster::new(3, 0);
+        let cluster = Cluster::new(3, 0).without_identity();
         let net = Net::new();
         let members = Member::formed(&cluster, &net).await;
         let spoiled = Arc::new(AtomicUsize::new(0));
@@ -128,7 +128,7 @@ fn a_wrong_share_is_noticed_and_others_sign() {
 #[test]
 fn a_signer_acts_on_rows_of_its_own_state_and_on_each_run_once() {
     run(async {
-        let cluster = Cluster::new(3, 0);
+        let cluster = Cluster::new(3, 0).without_identity();
         let net = Net::new();
         let members = Member::formed(&cluster, &net).await;
         let ask = |pos: u64, attempt: u32, signers: &[u16]| RunAsk {
@@ -212,7 +212,7 @@ fn replayed_and_renamed_rounds_change_nothing_and_a_revoked_app_gets_no_signatur
 #[test]
 fn a_p256_root_signs_by_threshold_ecdsa() {
     run(async {
-        let cluster = Cluster::with_ca(3, 0, CaAlgorithm::P256);
+        let cluster = Cluster::with_ca(3, 0, CaAlgorithm::P256).without_identity();
         let net = Net::new();
         let members = Member::formed(&cluster, &net).await;
         certifies_root(&cluster, &members[1].signing.sign(ROOT_CA).await.unwrap(), CaAlgorithm::P256);
@@ -223,7 +223,7 @@ fn a_p256_root_signs_by_threshold_ecdsa() {
 #[test]
 fn s8_signers_certify_a_server_key_only_on_evidence_of_that_node() {
     run(async {
-        let cluster = Cluster::new(3, 0);
+        let cluster = Cluster::new(3, 0).without_identity();
         let net = Net::new();
         let members = Member::formed(&cluster, &net).await;
         let key = |byte| *P256Key::from_scalar(&Secret::from_fn(|bytes| bytes.fill(byte))).unwrap().public();

@@ -273,7 +273,7 @@ fn g5_one_node_takes_its_own_places_whomever_it_names() {
 #[test]
 fn g5_abandoned_frost_commitments_use_only_their_senders_slots() {
     run(async {
-        let cluster = Cluster::new(3, 0);
+        let cluster = Cluster::new(3, 0).without_identity();
         let net = Net::new();
         let members = Member::formed(&cluster, &net).await;
         let (beacon_pos, _) = cluster.latest_beacon();

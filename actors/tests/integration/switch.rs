@@ -24,7 +24,9 @@ const DAY_MS: u64 = 86_400_000;
 async fn refresh(cluster: &Cluster, members: &[Member]) {
     assert_eq!(cluster.govern(ActionKind::Refresh, Object::Shares, 1u64.to_be_bytes().to_vec()), None);
     for member in members {
-        until("the new shares", || member.shares.in_use_of(RootTag::Id).filter(|share| share.epoch == Epoch(2))).await;
+        for root in cluster.root_tags {
+            until("the new shares", || member.shares.in_use_of(*root).filter(|share| share.epoch == Epoch(2))).await;
+        }
     }
 }
 
@@ -41,7 +43,7 @@ fn shares(cluster: &Cluster, members: &[Member]) -> Vec<PrfShare> {
 #[test]
 fn releases_give_the_same_keys_whichever_holders_have_switched() {
     run(async {
-        let cluster = Cluster::new(3, 0);
+        let cluster = Cluster::new(3, 0).without_identity();
         assert_eq!(cluster.govern(ActionKind::SetAppPolicy, Object::App(APP), Cluster::legacy_policy().encode()), None);
         let members = Member::formed(&cluster, &Net::new()).await;
         let old = shares(&cluster, &members);

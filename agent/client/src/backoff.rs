@@ -1,6 +1,8 @@
 //! Backoff between the retries of a release.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::error::ClientError;
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_protocol::limits::FRAME_BYTES_MAX;
 use dstack_protocol::rpc::{MEDIA_TYPE, REQUEST_ID_HEADER};
@@ -15,6 +15,7 @@ use dstack_ratls::{PeerError, trace_context};
 use hyper::Method;
 use hyper::body::Bytes;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 use tracing::{Instrument as _, trace_span};
 
 use crate::error::NodeFault;

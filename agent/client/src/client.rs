@@ -10,7 +10,7 @@ mod rounds;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::binding::evidence_hash;
@@ -24,6 +24,7 @@ use dstack_secret::Secret;
 use dstack_threshold::answer::RecipientKey;
 use hyper::Method;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 use tracing::Instrument as _;
 use tracing::field::Empty;
 

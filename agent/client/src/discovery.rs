@@ -11,12 +11,13 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_protocol::Seat;
 use dstack_protocol::rpc::{NodesAnswer, PATH_NODES};
 use hyper::Method;
 use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::Instant;
 
 use crate::channel::{Channel, NodeRequest};
 use crate::metrics;

@@ -64,7 +64,7 @@ mod tests {
         NodeFault::Refused(Box::new(Refusal::new(code, "a", "b")))
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_failing_node_costs_one_retry() {
         let asked = Mutex::new(Vec::new());
         let answer = first_answer(&[2, 0, 1], NEVER, |index| {
@@ -75,7 +75,7 @@ mod tests {
         assert_eq!(*asked.lock().unwrap(), [2, 0]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_silent_node_is_hedged_and_may_still_win() {
         // The first answers only after the second was asked.
         let (tell, told) = tokio::sync::watch::channel(false);
@@ -91,10 +91,12 @@ mod tests {
         });
         assert_eq!(first.await, Ok((0, ())));
         let second = first_answer(&[0, 1], HEDGE, |index| async move { if index == 0 { std::future::pending().await } else { Ok(index) } });
+        let began = tokio::time::Instant::now();
         assert_eq!(second.await, Ok((1, 1)));
+        assert_eq!(began.elapsed(), HEDGE);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn two_final_refusals_end_it_and_one_does_not() {
         let all = first_answer::<(), _>(&[0, 1, 2], NEVER, |_| async { Err(refused(RefusalCode::AppUnknown)) });
         assert_eq!(all.await.unwrap_err().len(), 2);

@@ -4,11 +4,12 @@
 //! Source: threshold.md §2.2. Nodes refuse a session after 3600 s of log time.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_protocol::UnixMillis;
 use dstack_protocol::rpc::BeaconAnswer;
 use dstack_ratls::CertifiedIdentity;
+use tokio::time::Instant;
 
 use crate::channel::Channel;
 

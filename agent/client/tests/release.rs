@@ -1,8 +1,10 @@
-//! Key release over real sockets.
+//! Key release over real sockets, in virtual time.
 //!
 //! The tests use RA-TLS on both sides, evidence of software TEEs, and the shares of the known-answer vectors of threshold.md §1.5.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
+use std::net::UdpSocket;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -12,13 +14,31 @@ use dstack_client::{CaPub, ClientError, KcvError, KcvStore, KmsClient, NodeFault
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, RefusalCode};
 use dstack_ratls::{PeerError, PeerVerifyError};
-use dstack_test_cluster::scripted::{APP, CLUSTER, Cluster, HolderBehaviour, IDENTITY, Node, NodeBehaviour, PK_PRF, ca_pub, root_ca};
+use dstack_scripted::{APP, CLUSTER, Cluster, HolderBehaviour, IDENTITY, Node, NodeBehaviour, PK_PRF, ca_pub, root_ca};
 use dstack_threshold::combine::PartialFault;
 
 const ENV: &str = "a89faa62b8e2acb479a6c6404b78350fe3fd37ef8877091c425dbdd542c125e3";
 const ENV_KCV: &str = "b41a354772d9adbcce5eb3a4780aca88";
 const K256: &str = "261da6e22ebc221c13a04488b797e9b0aaa3d94ef21965bb76fa71b78828158b";
 const DISK_WITHOUT_INSTANCE: &str = "cd68c7a54eecf9921bee2c39bd9762493093e8f496021e5e4f3eb603a7929d17";
+
+/// A cluster, and a task that lets the paused clock advance in small steps only.
+///
+/// Tokio moves a paused clock to the next timer whenever all tasks wait, even if some wait for bytes that are already in a socket. With a
+/// timer always near, such a wait costs one step, and not a whole timeout. Each step also waits for a datagram of its own, so the clock
+/// stands still while the kernel delivers nothing.
+fn paced_cluster() -> Arc<Cluster> {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.connect(socket.local_addr().unwrap()).unwrap();
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+            socket.send(&[0]).unwrap();
+            socket.recv(&mut [0]).unwrap();
+        }
+    });
+    Cluster::new()
+}
 
 fn pin() -> Pin {
     Pin {
@@ -38,7 +58,7 @@ async fn release(client: &KmsClient) -> Result<ReleasedKeys, ClientError> {
     tokio::time::timeout(std::time::Duration::from_secs(60), client.release(&APP, &key_requests())).await.unwrap()
 }
 
-/// A client that does not hedge, so that the order of the answers does not depend on the machine.
+/// A client that does not hedge, so that the order of the answers is that of the nodes.
 fn sequential_client(cluster: &Cluster, nodes: &[&Node]) -> KmsClient {
     let settings = Settings { hedge_after: Duration::from_secs(60), discover_every: None, ..Settings::default() };
     cluster.client_with(pin(), nodes, Vec::new(), None, settings)
@@ -56,9 +76,9 @@ fn bad(released: &ReleasedKeys) -> Vec<(NodeIndex, BadPartialFault)> {
     released.bad.iter().map(|one| (one.index, one.fault.clone())).collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn gives_the_known_keys_in_one_session_each_request_recorded_once() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let node = cluster.node().await;
     let client = cluster.client(pin(), &[&node], vec![cluster.node_measurement()], None);
     for round in 1..=3 {
@@ -85,9 +105,9 @@ async fn gives_the_known_keys_in_one_session_each_request_recorded_once() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_holder_with_a_wrong_element_is_named_and_the_keys_come_all_the_same() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await];
     for liar in 1..=2 {
         cluster.set_holder(liar, HolderBehaviour::WrongElement);
@@ -101,9 +121,9 @@ async fn a_holder_with_a_wrong_element_is_named_and_the_keys_come_all_the_same()
     assert_eq!(cluster.asked.load(Ordering::SeqCst), 4);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_holder_of_another_share_is_found_by_the_sum() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await];
     for liar in 1..=2 {
         cluster.set_holder(liar, HolderBehaviour::WrongShare);
@@ -115,9 +135,9 @@ async fn a_holder_of_another_share_is_found_by_the_sum() {
     assert_eq!(cluster.recorded(), 2);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn too_many_lying_holders_give_no_key() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let node = cluster.node().await;
     let client = cluster.client(pin(), &[&node], Vec::new(), None);
     cluster.set_holder(1, HolderBehaviour::WrongShare);
@@ -129,9 +149,9 @@ async fn too_many_lying_holders_give_no_key() {
     assert_eq!(error.culprits(), [NodeIndex(1), NodeIndex(2)], "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_wrong_pin_gives_no_key() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let node = cluster.node().await;
     // Another element than the cluster's key.
     let pk_prf = hex::decode("d249fcc46ff7b2340980ff6fe0058bdfd6822b3442443be20c8d82d813fa8109").unwrap().try_into().unwrap();
@@ -148,9 +168,9 @@ async fn a_wrong_pin_gives_no_key() {
     assert_eq!(cluster.session_keys.lock().unwrap().len(), 2);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn wrong_receipts_are_refused_and_the_next_node_serves() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await];
     for behaviour in [NodeBehaviour::ReceiptOfAnother, NodeBehaviour::ReceiptOfItsOwnLog] {
         nodes[0].set_behaviour(behaviour);
@@ -170,9 +190,9 @@ async fn wrong_receipts_are_refused_and_the_next_node_serves() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_relay_that_spoils_partials_is_passed_by() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await];
     nodes[0].set_behaviour(NodeBehaviour::SpoilsOthers);
     let released = release(&cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None)).await.unwrap();
@@ -180,9 +200,9 @@ async fn a_relay_that_spoils_partials_is_passed_by() {
     assert_eq!(cluster.recorded(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_failing_node_costs_one_retry_and_is_asked_last_from_then_on() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await];
     let client = cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None);
     release(&client).await.unwrap();
@@ -209,9 +229,9 @@ async fn a_failing_node_costs_one_retry_and_is_asked_last_from_then_on() {
     assert!(matches!(release(&nobody).await.unwrap_err(), ClientError::NoNode { .. }));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_list_of_nodes_that_the_pin_does_not_prove_leads_nowhere() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await];
     let bait = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     bait.set_nonblocking(true).unwrap();
@@ -242,9 +262,9 @@ async fn a_list_of_nodes_that_the_pin_does_not_prove_leads_nowhere() {
     assert_eq!(bait.accept().unwrap_err().kind(), std::io::ErrorKind::WouldBlock, "nobody came");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_whose_answer_is_rejected_is_asked_last_from_then_on() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await];
     let client = cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None);
     nodes[0].set_behaviour(NodeBehaviour::OtherCluster);
@@ -254,9 +274,9 @@ async fn a_node_whose_answer_is_rejected_is_asked_last_from_then_on() {
     assert_eq!(tallies, [(1, 1), (2, 0)]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn refusals_surface_whole() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await];
     let client = cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None);
     nodes[0].set_behaviour(NodeBehaviour::Refuses(RefusalCode::ComposeNotAllowed));
@@ -272,9 +292,9 @@ async fn refusals_surface_whole() {
     assert_eq!(error.code(), "APP_ID_MISMATCH");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_final_refusal_that_no_second_node_repeats_is_retried() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await];
     nodes[0].set_behaviour(NodeBehaviour::Refuses(RefusalCode::AppRevoked));
     let refusing = [RefusalCode::NoLeader, RefusalCode::AppUnknown, RefusalCode::BeaconStale].map(NodeBehaviour::Refuses);
@@ -297,9 +317,9 @@ async fn a_final_refusal_that_no_second_node_repeats_is_retried() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn two_different_refusals_do_not_hide_a_node_that_serves() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await, cluster.node().await];
     nodes[0].set_behaviour(NodeBehaviour::Refuses(RefusalCode::AppRevoked));
     nodes[1].set_behaviour(NodeBehaviour::Refuses(RefusalCode::AppUnknown));
@@ -311,9 +331,9 @@ async fn two_different_refusals_do_not_hide_a_node_that_serves() {
     assert_eq!(hex_of(&release(&client).await.unwrap()), known_answers());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_session_is_used_for_fifty_minutes() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let node = cluster.node().await;
     let client = cluster.client(pin(), &[&node], Vec::new(), None);
     for (minutes, sessions) in [(0, 1), (49, 1), (2, 2), (1, 2)] {
@@ -323,9 +343,9 @@ async fn a_session_is_used_for_fifty_minutes() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_expired_session_is_replaced() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let node = cluster.node().await;
     let client = cluster.client(pin(), &[&node], Vec::new(), None);
     release(&client).await.unwrap();
@@ -337,9 +357,9 @@ async fn an_expired_session_is_replaced() {
     assert_eq!(cluster.session_keys.lock().unwrap().len(), 2, "a new key, not the old one again");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn nodes_of_another_measurement_are_not_asked() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let node = cluster.node().await;
     let mut other = cluster.node_measurement();
     other[0] ^= 1;
@@ -353,9 +373,9 @@ async fn nodes_of_another_measurement_are_not_asked() {
     assert_eq!(cluster.session_keys.lock().unwrap().len(), 0, "no session key without a verified node");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_key_that_differs_from_the_one_before_is_refused() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let node = cluster.node().await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("kcv.json");
@@ -385,9 +405,9 @@ async fn a_key_that_differs_from_the_one_before_is_refused() {
     assert!(matches!(release(&client(&nowhere)).await, Err(ClientError::Kcv(KcvError::Io { .. }))));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_may_succeed_later_is_asked_again_with_the_same_bytes() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let node = cluster.node().await;
     let client = cluster.patient_client(pin(), &[&node], Vec::new(), None, std::time::Duration::from_secs(30));
     node.set_behaviour(NodeBehaviour::RecordsOnly);
@@ -403,9 +423,9 @@ async fn what_may_succeed_later_is_asked_again_with_the_same_bytes() {
     assert!(cluster.asked.load(Ordering::SeqCst) >= 3);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_with_a_false_beacon_keeps_nobody_from_the_keys() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await];
     nodes[0].set_behaviour(NodeBehaviour::FalseBeacon);
     let client = cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None);
@@ -414,9 +434,9 @@ async fn a_node_with_a_false_beacon_keeps_nobody_from_the_keys() {
     assert!(matches!(release(&alone).await.unwrap_err(), ClientError::NoNode { .. }));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_invents_beacons_is_not_asked_for_the_next_one() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await, cluster.node().await];
     for behaviour in [NodeBehaviour::OwnBeacon, NodeBehaviour::OwnBeaconAndReceipt] {
         nodes[0].set_behaviour(behaviour);
@@ -426,9 +446,9 @@ async fn a_node_that_invents_beacons_is_not_asked_for_the_next_one() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_holder_that_lies_and_then_refuses_is_excluded_in_its_turn() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await, cluster.node().await];
     cluster.set_holder(2, HolderBehaviour::WrongShare);
     for behaviour in [NodeBehaviour::SpoilsAll, NodeBehaviour::Refuses(RefusalCode::AppRevoked)] {
@@ -442,9 +462,9 @@ async fn a_holder_that_lies_and_then_refuses_is_excluded_in_its_turn() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_beacon_from_the_future_is_given_up_within_a_session() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await, cluster.node().await];
     let client = sequential_client(&cluster, &nodes.each_ref());
     release(&client).await.unwrap();
@@ -456,9 +476,9 @@ async fn a_beacon_from_the_future_is_given_up_within_a_session() {
     assert_eq!(cluster.session_keys.lock().unwrap().len(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_relay_cannot_have_honest_holders_excluded_at_other_nodes() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await];
     nodes[0].set_behaviour(NodeBehaviour::SpoilsAll);
     for own_holder in [HolderBehaviour::Honest, HolderBehaviour::WrongElement, HolderBehaviour::WrongShare] {
@@ -470,9 +490,9 @@ async fn a_relay_cannot_have_honest_holders_excluded_at_other_nodes() {
     assert!(release(&cluster.client(pin(), &nodes.each_ref(), Vec::new(), None)).await.unwrap_err().retryable());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn the_identity_signs_the_apps_key_and_no_other_does() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let node = cluster.node().await;
     let key = dstack_secret::Locked::new(dstack_secret::Secret::take(&mut [7; 32]));
     let identity = k256::ecdsa::SigningKey::from_slice(&IDENTITY).unwrap();
@@ -486,9 +506,9 @@ async fn the_identity_signs_the_apps_key_and_no_other_does() {
     assert!(signed(Some(identity)).await.is_err());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_false_beacon_keeps_no_app_from_the_signature_of_its_key() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let nodes = [cluster.node().await, cluster.node().await, cluster.node().await];
     let key = dstack_secret::Locked::new(dstack_secret::Secret::take(&mut [7; 32]));
     nodes[0].set_behaviour(NodeBehaviour::FalseBeacon);
@@ -506,9 +526,9 @@ async fn a_false_beacon_keeps_no_app_from_the_signature_of_its_key() {
     assert_eq!(client.nodes().tallies()[1].asked - client.nodes().tallies()[1].faults, 1, "the false beacon was fetched");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_root_certificate_is_the_pinned_ones_or_none() {
-    let cluster = Cluster::new();
+    let cluster = paced_cluster();
     let node = cluster.node().await;
     let root = async |ca_pub| cluster.client(Pin { ca_pub, ..pin() }, &[&node], Vec::new(), None).root_ca().await;
     let pinned = CaPub::P256(ca_pub());

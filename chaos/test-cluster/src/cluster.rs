@@ -13,21 +13,19 @@ use dstack_protocol::codec::{Reader, sha256};
 use dstack_protocol::command::Command;
 use dstack_protocol::genesis::{AllowedNode, CaAlgorithm, Genesis, collateral_id};
 use dstack_protocol::governance::{ActionKind, Object};
-use dstack_protocol::policy::{AppPolicy, PathRule, Rate};
+use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::release::{Intent, KeyClass, ReleaseRequest};
-use dstack_protocol::{
-    AppId, ClusterId, Epoch, Generation, NodeIndex, Platform, Refusal, RefusalCode, RootTag, TcbStatus, UnixMillis, Wire,
-};
+use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, Platform, Refusal, RefusalCode, RootTag, UnixMillis, Wire};
 use dstack_secret::Secret;
 use dstack_tee::Device as _;
+use dstack_test_keys::genesis;
+pub use dstack_test_keys::genesis::APP;
+use dstack_test_ledger::driver::Driver;
 use dstack_threshold::group::{Group as _, Ristretto255};
 use dstack_threshold::node_key::NodeKey;
 use dstack_threshold::prf::{Batch, PrfShare, evaluate};
 use dstack_threshold::shamir::lagrange_at_zero;
 
-use super::driver::Driver;
-use super::genesis;
-pub use super::genesis::APP;
 use super::log::SharedLog;
 use super::system_now;
 
@@ -44,6 +42,8 @@ pub struct Cluster {
     /// Log time of the first beacon, which is the system time at creation.
     pub born: UnixMillis,
     pub operators: Vec<NodeKey>,
+    /// The roots that [members](crate::members) generate.
+    pub root_tags: &'static [RootTag],
 }
 
 impl Cluster {
@@ -79,6 +79,7 @@ impl Cluster {
             machines,
             keys: (1..=n).map(|seat| Arc::new(locked(genesis::node_key(seat)))).collect(),
             operators: genesis::operators().map(locked).into(),
+            root_tags: &RootTag::ALL,
             born,
             roots,
         };
@@ -91,6 +92,12 @@ impl Cluster {
         });
         assert_eq!(cluster.beacon(born), None);
         cluster
+    }
+
+    /// Makes the members leave out root `id`, whose pairwise setups cost seconds of processor time.
+    #[must_use]
+    pub fn without_identity(self) -> Self {
+        Self { root_tags: &[RootTag::Prf, RootTag::Ca], ..self }
     }
 
     /// A cluster with root `prf` and a registered [`APP`], and its shares in node order.
@@ -168,23 +175,7 @@ impl Cluster {
 
     /// The default policy of [`APP`].
     pub fn policy() -> AppPolicy {
-        AppPolicy {
-            name: "web".into(),
-            platforms: vec![Platform::Tdx],
-            compose_hashes: vec![sha256(&[COMPOSE])],
-            any_os_image: false,
-            os_images: vec![dstack_emulator::guest_image()],
-            tcb_allowed: vec![TcbStatus::UpToDate],
-            classes: vec![KeyClass::Disk, KeyClass::K256, KeyClass::Custom],
-            paths: vec![PathRule::Prefix("db/".into())],
-            rate: Rate { per_second: 1000, burst: 100_000 },
-            session_ms: 3_600_000,
-            allow_legacy: false,
-            tcb: dstack_protocol::policy::TcbRules::default(),
-            ask_authority: false,
-            boot_only: vec![],
-            gpu: dstack_protocol::policy::GpuRules::default(),
-        }
+        genesis::policy(sha256(&[COMPOSE]), dstack_emulator::guest_image())
     }
 
     /// The production verifier, with the cluster's roots and collateral.

@@ -17,9 +17,8 @@ use dstack_protocol::release::Intent;
 use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, Refusal, RefusalCode, Wire};
 use dstack_secret::Secret;
+use dstack_test_ledger::driver::Driver;
 use tokio::sync::watch;
-
-use crate::driver::Driver;
 
 /// A fault of one proposal. The proposer sees the same timeout in both cases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -177,6 +176,12 @@ impl Driver for &SharedLog {
 pub struct NodeLog {
     pub shared: Arc<SharedLog>,
     leads: AtomicBool,
+}
+
+impl NodeLog {
+    pub fn set_leads(&self, leads: bool) {
+        self.leads.store(leads, Ordering::SeqCst);
+    }
 }
 
 fn unknown() -> Refusal {

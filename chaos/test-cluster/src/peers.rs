@@ -1,4 +1,4 @@
-//! Honest and faulty share holders behind a coordinator's [`Peers`] port.
+//! Honest and faulty peers behind one node's [`Peers`] port.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -13,15 +13,17 @@ use dstack_protocol::{NodeIndex, Refusal, RefusalCode, Seat, Wire};
 #[derive(Clone)]
 pub enum PeerBehaviour {
     Honest(Arc<Holder>),
-    /// Answers a `go` only after the given seat was sent one. This fixes the order even on a busy machine.
-    Behind(Arc<Holder>, Seat),
     Silent,
     Refuses(RefusalCode),
     /// Accepts every `ask`, and answers each `go` with these bytes.
     Replies(Vec<u8>),
     /// Accepts every `ask`, and refuses each `go` as unknown after this delay.
     RefusesAfter(Duration),
+    /// Answers every request by this function of its body.
+    Answers(Handler),
 }
+
+pub type Handler = Arc<dyn Fn(&[u8]) -> Result<Vec<u8>, Refusal> + Send + Sync>;
 
 /// Recipient, path and body length of a request.
 pub type Sent = (Seat, &'static str, usize);
@@ -30,7 +32,7 @@ pub type Sent = (Seat, &'static str, usize);
 pub struct InProcess {
     by_seat: BTreeMap<Seat, PeerBehaviour>,
     latencies: BTreeMap<Seat, Duration>,
-    sent: Arc<Mutex<Vec<Sent>>>,
+    sent: Mutex<Vec<Sent>>,
     /// The coordinator; node 1 by default.
     asker: Option<NodeIndex>,
 }
@@ -66,15 +68,12 @@ impl InProcess {
 
 async fn answer(from: NodeIndex, behaviour: PeerBehaviour, path: &'static str, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     match (behaviour, path) {
-        (PeerBehaviour::Honest(holder) | PeerBehaviour::Behind(holder, _), PATH_PEER_ASK) => {
-            holder.ask(Ask::decode(&body)?, from).await.map(|()| Vec::new())
-        }
-        (PeerBehaviour::Honest(holder) | PeerBehaviour::Behind(holder, _), PATH_PEER_GO) => {
-            holder.go(Go::decode(&body)?).await.map(|out| out.encode())
-        }
-        (PeerBehaviour::Honest(holder) | PeerBehaviour::Behind(holder, _), PATH_PEER_PARTIAL | PATH_PEER_UNPROVEN) => {
+        (PeerBehaviour::Honest(holder), PATH_PEER_ASK) => holder.ask(Ask::decode(&body)?, from).await.map(|()| Vec::new()),
+        (PeerBehaviour::Honest(holder), PATH_PEER_GO) => holder.go(Go::decode(&body)?).await.map(|out| out.encode()),
+        (PeerBehaviour::Honest(holder), PATH_PEER_PARTIAL | PATH_PEER_UNPROVEN) => {
             holder.partial(Ask::decode(&body)?, from, path == PATH_PEER_UNPROVEN).await
         }
+        (PeerBehaviour::Answers(handler), _) => handler(&body),
         (PeerBehaviour::Silent, _) => std::future::pending().await,
         (PeerBehaviour::Refuses(code), _) => Err(Refusal::new(code, "nothing", "something")),
         (PeerBehaviour::Replies(_) | PeerBehaviour::RefusesAfter(_), PATH_PEER_ASK) => Ok(Vec::new()),
@@ -83,29 +82,18 @@ async fn answer(from: NodeIndex, behaviour: PeerBehaviour, path: &'static str, b
             tokio::time::sleep(pause).await;
             Err(Refusal::new(RefusalCode::IntentUnknown, "an ask before its go", "none"))
         }
-        (PeerBehaviour::Honest(_) | PeerBehaviour::Behind(..), other) => {
-            Err(Refusal::new(RefusalCode::UnknownMethod, "a path of holders", other))
-        }
+        (PeerBehaviour::Honest(_), other) => Err(Refusal::new(RefusalCode::UnknownMethod, "a path of holders", other)),
     }
 }
 
 impl Peers for InProcess {
     fn post(&self, seat: Seat, path: &'static str, body: Vec<u8>, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
         self.sent.lock().unwrap().push((seat, path, body.len()));
-        let sent = Arc::clone(&self.sent);
         let (behaviour, from) = (self.by_seat.get(&seat).cloned(), self.asker.unwrap_or(NodeIndex(1)));
         Box::pin(async move {
             let gone = || Refusal::new(RefusalCode::NotReady, format!("an answer from seat {seat}"), "none").retry_after(300);
             let Some(behaviour) = behaviour else { return Err(gone()) };
-            let answered = async {
-                if let (PeerBehaviour::Behind(_, first), PATH_PEER_GO) = (&behaviour, path) {
-                    while !sent.lock().unwrap().iter().any(|(seat, to, _)| (seat, *to) == (first, PATH_PEER_GO)) {
-                        tokio::time::sleep(Duration::from_millis(1)).await;
-                    }
-                }
-                answer(from, behaviour, path, body).await
-            };
-            tokio::time::timeout(timeout, answered).await.unwrap_or_else(|_| Err(gone()))
+            tokio::time::timeout(timeout, answer(from, behaviour, path, body)).await.unwrap_or_else(|_| Err(gone()))
         })
     }
 

@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_protocol::Seat;
+use tokio::time::Instant;
 
 /// Smoothing of measured answers: 1/8 of the newest.
 const SMOOTHING: u32 = 8;
@@ -93,15 +94,14 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
     const PEER: Seat = Seat(2);
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn the_wait_for_a_commit_does_not_count() {
         let latencies = Mutex::<Latencies>::default();
         let estimate = || latencies.lock().unwrap().of(PEER, Instant::now());
-        let commit = tokio::time::Instant::now() + 1000 * MS;
+        let commit = Instant::now() + 1000 * MS;
         measured(&latencies, PEER, tokio::time::sleep_until(commit), tokio::time::sleep_until(commit + MS), |()| true).await;
-        let first = estimate();
-        assert!(first.is_some_and(|first| first < 1000 * MS), "{first:?}");
-        for (is_answered, expected) in [(true, first), (false, None)] {
+        assert_eq!(estimate(), Some(MS));
+        for (is_answered, expected) in [(true, Some(MS)), (false, None)] {
             measured(&latencies, PEER, std::future::pending(), async {}, |()| is_answered).await;
             assert_eq!(estimate(), expected);
         }

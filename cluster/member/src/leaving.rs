@@ -7,10 +7,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_actors::ports::read;
 use dstack_raft::Transport;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::actors::Actors;

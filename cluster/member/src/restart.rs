@@ -5,13 +5,14 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_actors::ports::read;
 use dstack_protocol::resume::Resume;
 use dstack_protocol::{Refusal, RefusalCode};
 use dstack_raft::{Electorate, Restart, Stopped, Transport};
 use dstack_threshold::node_key::verify;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::member::Member;

@@ -1,4 +1,4 @@
-//! Three members in one process: the shipped Raft, state machine and duties over ports that use no socket and no file.
+//! Three members in one process: the shipped Raft, state machine and duties over ports that use no socket, no file and no thread.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failed step fails the test")]
 
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use dstack_actors::ports::{Later, Peers, VerifyEvidence, VerifyNodeEvidence, read};
+use dstack_actors::ports::{Later, Now, Peers, VerifyEvidence, VerifyNodeEvidence, read};
 use dstack_ledger::Leaf;
 use dstack_member::joining::{FirstRun, join};
 use dstack_member::ports::{Files, HostAnswer, Network, NodeVerifier};
@@ -18,18 +18,21 @@ use dstack_raft::{LeafSink, RaftConfig, RpcKind, Transport, TransportError};
 use dstack_secret::Secret;
 use dstack_storage::{EngineKind, LogStore, LogWriter, RecordKey, StoreConfig};
 use dstack_test_cluster::cluster::{Cluster, DeviceEvidence};
-use dstack_test_cluster::{members, run, system_now, until};
+use dstack_test_cluster::{members, run, until};
 use dstack_threshold::node_key::NodeKey;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 #[test]
 fn members_form_a_cluster_and_admit_a_node_that_lost_everything() {
     run(async {
         let (cluster, running) = (Cluster::new(3, 0), Running::default());
+        let (born, began) = (cluster.born, Instant::now());
+        let now: Now = Arc::new(move || born.plus_ms(began.elapsed().as_millis() as u64));
         let mut nodes = Vec::new();
         for seat in 1..=3 {
-            nodes.push(start(&cluster, &running, seat, seat, FirstRun(true)).await);
+            nodes.push(start(&cluster, &running, &now, seat, seat, FirstRun(true)).await);
         }
         for (member, _) in &nodes {
             let has_beacon = || read(&*member.log, |state| state.seats.len() == 3 && state.log_time > UnixMillis(0)).unwrap_or(false);
@@ -40,7 +43,7 @@ fn members_form_a_cluster_and_admit_a_node_that_lost_everything() {
         running.lock().unwrap().remove(&old.seat);
         drop(duties);
         old.raft.stop().await;
-        let (new, _duties) = start(&cluster, &running, 3, 33, FirstRun(false)).await;
+        let (new, _duties) = start(&cluster, &running, &now, 3, 33, FirstRun(false)).await;
         let first = &nodes[0].0;
         until("the admission of the new key", || first.is_admitted(new.seat, &new.node_key.public()).then_some(())).await;
         assert!(!first.is_admitted(old.seat, &old.node_key.public()));
@@ -52,11 +55,25 @@ fn members_form_a_cluster_and_admit_a_node_that_lost_everything() {
 type Running = Arc<Mutex<BTreeMap<Seat, Arc<Member<Link>>>>>;
 
 /// Starts a member with an empty store, as on a platform that cannot seal.
-async fn start(cluster: &Cluster, running: &Running, seat: u8, key_seed: u8, first_run: FirstRun) -> (Arc<Member<Link>>, JoinSet<()>) {
+async fn start(
+    cluster: &Cluster,
+    running: &Running,
+    now: &Now,
+    seat: u8,
+    key_seed: u8,
+    first_run: FirstRun,
+) -> (Arc<Member<Link>>, JoinSet<()>) {
     let secret = || Secret::take(&mut [key_seed; 32]);
     let node_key = Arc::new(NodeKey::new(secret()));
     let link = Arc::new(Link { from: Seat(seat.into()), key: node_key.public(), running: Arc::clone(running) });
     let store = LogStore::open(&StoreConfig::new(EngineKind::Memory, ""), &RecordKey::new(secret())).unwrap();
+    let (writer, worker) = LogWriter::stepped(Arc::new(store), 64);
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+            worker.turn();
+        }
+    });
     let collateral_id = cluster.definition.genesis().collateral_id;
     let parts = Parts {
         definition: Arc::clone(&cluster.definition),
@@ -70,14 +87,14 @@ async fn start(cluster: &Cluster, running: &Running, seat: u8, key_seed: u8, fir
         seals: false,
         accept_share_loss: false,
         is_onboarded: Box::new(|| false),
-        writer: Arc::new(LogWriter::start(Arc::new(store), 64).unwrap()),
+        writer: Arc::new(writer),
         sink: Box::new(DiscardLeaves),
         files: Arc::new(MemoryFiles::default()),
         transport: Arc::clone(&link),
         network: link,
         evidence: Arc::new(DeviceEvidence(Arc::clone(&cluster.machines[usize::from(seat) - 1]))),
         verifier: Arc::new(Verifier { any: cluster.verifier(), of_seat: members::node_verifier(cluster), collateral_id }),
-        now: Arc::new(system_now),
+        now: Arc::clone(now),
         runtime: Handle::current(),
     };
     let (member, effects) = Member::start(parts).await.unwrap();

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_actors::ports::read;
 use dstack_ledger::commands::admission::next_incarnation;
@@ -18,6 +18,7 @@ use dstack_protocol::state::{AdmitRow, State};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Seat, Wire, binding};
 use dstack_raft::Transport;
 use dstack_runtime::blocking;
+use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
 
 use crate::member::Member;

@@ -7,7 +7,7 @@ mod clock_reference;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_actors::ports::{Log, Now, Peers, read};
 use dstack_ledger::commands::beacon::leap;
@@ -20,6 +20,7 @@ use dstack_protocol::log::{BeaconBody, Reading};
 use dstack_protocol::rpc::{ClockAsk, PATH_PEER_CLOCK};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Seat, UnixMillis, Wire};
 use dstack_threshold::node_key::{NodeKey, verify};
+use tokio::time::Instant;
 use tracing::{debug, error, warn};
 
 use clock_reference::ClockReference;

@@ -5,7 +5,7 @@
 //! backup package. Source: threshold.md §7; ADR 0044.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_ledger::KmsMachine;
 use dstack_protocol::command::Command;
@@ -15,6 +15,7 @@ use dstack_protocol::state::FrozenState;
 use dstack_protocol::{Refusal, RefusalCode, Wire as _};
 use dstack_raft::Transport;
 use dstack_runtime::blocking;
+use tokio::time::Instant;
 use tracing::{debug, error, info};
 
 use crate::member::Member;

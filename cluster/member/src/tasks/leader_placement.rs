@@ -63,7 +63,7 @@ fn successor(roster: &Roster, leader: Seat, requests: &BTreeMap<Seat, u64>, fit:
 
 #[cfg(test)]
 mod tests {
-    use dstack_test_cluster::genesis;
+    use dstack_test_keys::genesis;
 
     use super::*;
 

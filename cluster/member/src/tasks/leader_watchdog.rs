@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_actors::ports::read;
 use dstack_ledger::view;
@@ -16,6 +16,7 @@ use dstack_protocol::governance::Entry;
 use dstack_protocol::limits::BEACON_EVERY_MS;
 use dstack_protocol::{Refusal, RefusalCode, Seat};
 use dstack_raft::Transport;
+use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use crate::member::Member;

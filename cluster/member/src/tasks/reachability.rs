@@ -11,13 +11,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_protocol::Seat;
 use dstack_protocol::codec::{DecodeError, Reader, Wire, Writer};
 use dstack_protocol::rpc::PATH_PEER_REACH;
 use dstack_raft::{RpcKind, Transport};
 use futures::future::join_all;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::known_seats::KnownSeats;

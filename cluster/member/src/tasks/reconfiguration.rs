@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_actors::ports::read;
 use dstack_ledger::commands::retirement;
@@ -17,6 +17,7 @@ use dstack_protocol::rpc::PATH_PEER_RETIRE;
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire as _};
 use dstack_raft::Transport;
 use dstack_threshold::node_key::verify;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::member::Member;

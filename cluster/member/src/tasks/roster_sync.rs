@@ -3,7 +3,7 @@
 //! A node that was away may not know the seat of the present leader, and would refuse it. Any peer that it still knows can prove that seat.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_actors::ports::read;
 use dstack_ledger::seating::{self, Standing};
@@ -12,6 +12,7 @@ use dstack_protocol::Wire as _;
 use dstack_protocol::roster::RosterProof;
 use dstack_protocol::rpc::PATH_PEER_ROSTER;
 use dstack_raft::Transport;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::known_seats::ROSTER_FILE;

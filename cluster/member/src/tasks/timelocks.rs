@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_actors::ports::{Log, Peers, read};
 use dstack_ledger::view;
@@ -16,6 +16,7 @@ use dstack_protocol::governance::{Entry, Mono};
 use dstack_protocol::rpc::PATH_PEER_MONO;
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Seat};
 use dstack_threshold::node_key::{NodeKey, verify};
+use tokio::time::Instant;
 use tracing::{debug, info};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

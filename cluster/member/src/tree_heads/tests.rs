@@ -135,7 +135,7 @@ fn has_file(dir: &Path, size: u64) -> bool {
     dir.join(format!("{size}.cert")).exists()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_certificate_needs_a_quorum_of_signatures() {
     let w = World::new();
     let nodes: Vec<_> = (1..=3).map(|seat| w.node(seat)).collect();
@@ -152,7 +152,7 @@ async fn a_certificate_needs_a_quorum_of_signatures() {
     assert!((1..=3).all(|seat| has_file(&w.dir(seat), head.size)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn signatures_that_do_not_verify_are_refused() {
     let w = World::new();
     let node = w.node(1);
@@ -176,7 +176,7 @@ async fn signatures_that_do_not_verify_are_refused() {
     assert!(!node.certifies_beacon(w.head().size - 1), "one signer twice is one signer");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_early_signature_is_kept_and_counted_after_applying() {
     let w = World::new();
     let head = w.next_head();
@@ -192,7 +192,7 @@ async fn an_early_signature_is_kept_and_counted_after_applying() {
     assert!(node.book().early.by_signer.is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_signer_that_signs_sizes_without_end_displaces_nobodys_early_signature() {
     let w = World::new();
     let head = w.next_head();
@@ -210,7 +210,7 @@ async fn a_signer_that_signs_sizes_without_end_displaces_nobodys_early_signature
     assert_eq!(node.cosigned_at(head.size), Some(w.cosigned(head, &[1, 2])));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_early_certificate_is_compared_after_applying() {
     let w = World::new();
     let head = w.next_head();
@@ -226,7 +226,7 @@ async fn an_early_certificate_is_compared_after_applying() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lone_deviating_signature_raises_an_alarm_and_stops_nothing() {
     let w = World::new();
     let node = w.node(1);
@@ -243,7 +243,7 @@ async fn a_lone_deviating_signature_raises_an_alarm_and_stops_nothing() {
     assert_eq!(stopped(&node), None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_deviation_that_came_before_the_own_head_is_noticed() {
     let w = World::new();
     let node = w.node(1);
@@ -255,7 +255,7 @@ async fn a_deviation_that_came_before_the_own_head_is_noticed() {
     assert_eq!(stopped(&node), None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_certificate_that_contradicts_the_own_log_stops_the_node_and_names_who_signed_both() {
     let w = World::new();
     let node = w.node(1);
@@ -272,7 +272,7 @@ async fn a_certificate_that_contradicts_the_own_log_stops_the_node_and_names_who
     assert_eq!(node.cosigned_at(head.size), Some(w.cosigned(head, &[1, 2])), "what was certified stays");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_fork_without_an_own_certificate_names_those_whose_signature_on_ours_is_at_hand() {
     let w = World::new();
     let node = w.node(1);
@@ -284,7 +284,7 @@ async fn a_fork_without_an_own_certificate_names_those_whose_signature_on_ours_i
     assert!(!node.certifies_beacon(head.size - 1));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_contradicting_certificate_that_came_before_the_own_head_stops_the_node() {
     let w = World::new();
     let node = w.node(1);
@@ -296,7 +296,7 @@ async fn a_contradicting_certificate_that_came_before_the_own_head_stops_the_nod
     assert!(w.fork_text(1).contains("fork at size"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn two_certificates_of_one_size_stop_the_node() {
     let w = World::new();
     let node = w.node(1);
@@ -307,7 +307,7 @@ async fn two_certificates_of_one_size_stop_the_node() {
     assert!(why.contains("two certified heads differ") && why.ends_with(": 2"), "{why}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_certificate_below_the_quorum_is_nothing() {
     let w = World::new();
     let node = w.node(1);
@@ -323,7 +323,7 @@ async fn a_certificate_below_the_quorum_is_nothing() {
     assert_eq!(stopped(&node), None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn certificates_survive_a_restart_and_broken_files_do_not_count() {
     let w = World::new();
     let first = w.head();
@@ -350,7 +350,7 @@ async fn certificates_survive_a_restart_and_broken_files_do_not_count() {
     assert!(!after.certifies_beacon(second.size - 1));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_was_away_asks_for_what_it_lacks() {
     let w = World::new();
     let head = w.head();
@@ -371,7 +371,7 @@ fn received(w: &World, change: impl FnOnce(&mut dstack_protocol::state::State)) 
     dstack_ledger::Machine::restored(&KmsMachine::new(Arc::clone(&w.cluster.definition)), &state.to_bytes()).unwrap()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_snapshot_is_installed_only_with_a_certificate_of_its_head() {
     let w = World::new();
     let (node, other_node) = (w.node(1), w.node(2));
@@ -388,7 +388,7 @@ async fn a_snapshot_is_installed_only_with_a_certificate_of_its_head() {
     assert!(node.vouch_for(&forged).await.is_err());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_does_not_trust_its_state_signs_nothing_and_vouches_for_no_checkpoint() {
     let w = World::new();
     let node = w.node(1);
@@ -402,7 +402,7 @@ async fn a_node_that_does_not_trust_its_state_signs_nothing_and_vouches_for_no_c
     assert_eq!(node.checkpoint(), Ok(head));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn s6_the_signature_of_a_revoked_node_certifies_nothing() {
     use dstack_protocol::governance::{ActionKind, Object};
 

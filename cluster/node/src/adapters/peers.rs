@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_actors::ports::{Later, Peers};
 use dstack_member::known_seats::Known;
@@ -15,6 +15,7 @@ use dstack_ratls::hello::ExpectedPeer;
 use dstack_ratls::peer_client::{PeerClient, PeerDialer};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tracing::{Instrument as _, trace_span};
 
 pub(crate) struct PeerNodes {

@@ -9,10 +9,11 @@
 //!
 //! Source: threshold.md §2.6 "Beacons and log time".
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_protocol::UnixMillis;
 use dstack_protocol::limits::{BEACON_EVERY_MS, CLOCK_SKEW_MS_MAX};
+use tokio::time::Instant;
 
 /// Log time that goes as fast as the monotonic clock for this long is running, not being caught up with.
 const STEADY: Duration = Duration::from_secs(60);

@@ -2,43 +2,28 @@
 
 use std::sync::Mutex;
 
-use dstack_actors::ports::Later;
 use dstack_protocol::UnixMillis;
 use dstack_protocol::governance::{ActionKind, Object};
 
 use super::*;
 use dstack_test_cluster::cluster::Cluster;
+use dstack_test_cluster::peers::{InProcess, PeerBehaviour};
 use dstack_test_cluster::{TestNow, until};
 
 const TEN_YEARS_MS: u64 = 315_360_000_000;
 
-/// How another node answers the leader.
-enum PeerBehaviour {
-    Honest(Box<Beacons>),
-    Replies(Vec<u8>),
+/// A node that answers the leader with the reading of the clock `now`.
+fn honest(cluster: &Cluster, seat: u16, now: &TestNow) -> (u16, PeerBehaviour) {
+    (seat, answering(node(cluster, seat, now, Arc::default())))
 }
 
-#[derive(Default)]
-struct Others(Mutex<BTreeMap<Seat, PeerBehaviour>>);
-
-impl Peers for Others {
-    fn post(&self, seat: Seat, _path: &'static str, body: Vec<u8>, _timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
-        let answer = match self.0.lock().unwrap().get(&seat) {
-            Some(PeerBehaviour::Honest(node)) => {
-                node.reading(ClockAsk::decode(&body).unwrap()).map(|reading| reading.encode(&node.cluster_id))
-            }
-            Some(PeerBehaviour::Replies(bytes)) => Ok(bytes.clone()),
-            None => Err(Refusal::new(RefusalCode::NotReady, "a running node", "none")),
-        };
-        Box::pin(std::future::ready(answer))
-    }
-    fn latency(&self, _seat: Seat) -> Option<Duration> {
-        None
-    }
+fn answering(node: Beacons) -> PeerBehaviour {
+    let answer = move |body: &[u8]| node.reading(ClockAsk::decode(body).unwrap()).map(|reading| reading.encode(&node.cluster_id));
+    PeerBehaviour::Answers(Arc::new(answer))
 }
 
-fn node(cluster: &Cluster, seat: u16, now: &TestNow, peers: Arc<Others>) -> Box<Beacons> {
-    Box::new(Beacons {
+fn node(cluster: &Cluster, seat: u16, now: &TestNow, peers: Arc<InProcess>) -> Beacons {
+    Beacons {
         cluster_id: cluster.id,
         seat: Seat(seat),
         node_key: Arc::clone(&cluster.keys[usize::from(seat) - 1]),
@@ -46,7 +31,7 @@ fn node(cluster: &Cluster, seat: u16, now: &TestNow, peers: Arc<Others>) -> Box<
         peers,
         now: now.port(),
         clock_reference: Mutex::default(),
-    })
+    }
 }
 
 fn ask(cluster: &Cluster) -> ClockAsk {
@@ -106,25 +91,21 @@ fn a_key_that_is_not_admitted_reads_nothing() {
     assert_eq!(restarted.reading(ask(&cluster)).unwrap_err().code, RefusalCode::NotAdmitted);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn log_time_is_the_earliest_of_the_latest_t_clocks_that_agree() {
     let cluster = Cluster::new(5, 0);
     let offsets = [5_000, 6_000, 1_000, TEN_YEARS_MS, 7_000];
-    let peers = Arc::new(Others::default());
-    for (seat, offset) in (1..).zip(offsets).skip(1) {
-        let clock = TestNow::at(cluster.born.plus_ms(offset));
-        peers.0.lock().unwrap().insert(Seat(seat), PeerBehaviour::Honest(node(&cluster, seat, &clock, Arc::default())));
-    }
+    let others = (1..).zip(offsets).skip(1);
+    let peers = InProcess::new(others.map(|(seat, offset)| honest(&cluster, seat, &TestNow::at(cluster.born.plus_ms(offset)))));
     let leader = node(&cluster, 1, &TestNow::at(cluster.born.plus_ms(offsets[0])), peers);
     propose(&leader, &cluster).await.unwrap();
     assert_eq!(cluster.log_time(), cluster.born.plus_ms(5_000), "neither the slow clock nor the one ten years ahead decides");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_bad_answer_does_not_stop_a_beacon() {
     let cluster = Cluster::new(3, 0);
     let now = TestNow::at(cluster.born.plus_ms(5_000));
-    let honest = || PeerBehaviour::Honest(node(&cluster, 2, &now, Arc::default()));
     let stale = {
         // Genuine, but over the beacon before.
         let reading = node(&cluster, 3, &now, Arc::default()).reading(ask(&cluster)).unwrap().encode(&cluster.id);
@@ -147,34 +128,34 @@ async fn one_bad_answer_does_not_stop_a_beacon() {
     ];
     for bad in bad {
         let before = cluster.latest_beacon();
-        let peers = Arc::new(Others(Mutex::new(BTreeMap::from([(Seat(2), honest()), (Seat(3), PeerBehaviour::Replies(bad()))]))));
+        let peers = InProcess::new([honest(&cluster, 2, &now), (3, PeerBehaviour::Replies(bad()))]);
         propose(&node(&cluster, 1, &now, peers), &cluster).await.unwrap();
         assert_ne!(cluster.latest_beacon(), before);
         assert!(cluster.log_time() <= now.get());
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn too_few_readings_make_no_beacon() {
     let cluster = Cluster::new(3, 0);
     let now = TestNow::at(cluster.born.plus_ms(5_000));
     let before = cluster.log.size();
-    let peers = Arc::new(Others(Mutex::new(BTreeMap::from([(Seat(3), PeerBehaviour::Replies(forged(&cluster, 2)))]))));
+    let peers = InProcess::new([(3, PeerBehaviour::Replies(forged(&cluster, 2)))]);
     let refusal = propose(&node(&cluster, 1, &now, peers), &cluster).await.unwrap_err();
     assert_eq!(refusal.code, RefusalCode::TooFewReadings);
     assert!(refusal.retry_after_ms > 0);
     assert_eq!(cluster.log.size(), before, "nothing is proposed that must fail");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_new_leader_makes_a_beacon_at_once_and_a_follower_none() {
     let cluster = Cluster::new(3, 0);
     let now = TestNow::at(cluster.born.plus_ms(2_000));
-    let follower = tokio::spawn(Arc::new(*node(&cluster, 2, &now, Arc::default())).run());
+    let follower = tokio::spawn(Arc::new(node(&cluster, 2, &now, Arc::default())).run());
     tokio::time::sleep(Duration::from_millis(600)).await;
     assert_eq!(cluster.log_time(), cluster.born);
-    let peers = Arc::new(Others(Mutex::new(BTreeMap::from([(Seat(3), PeerBehaviour::Honest(node(&cluster, 3, &now, Arc::default())))]))));
-    let leader = tokio::spawn(Arc::new(*node(&cluster, 1, &now, peers)).run());
+    let peers = InProcess::new([honest(&cluster, 3, &now)]);
+    let leader = tokio::spawn(Arc::new(node(&cluster, 1, &now, peers)).run());
     let wanted: UnixMillis = now.get();
     let made = until("a beacon", || (cluster.log_time() == wanted).then_some(()));
     tokio::time::timeout(Duration::from_secs(10), made).await.unwrap();
@@ -183,15 +164,12 @@ async fn a_new_leader_makes_a_beacon_at_once_and_a_follower_none() {
 }
 
 /// Two of three clocks are ten years ahead for one beacon, then right again.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn s7_wrong_clocks_that_are_set_right_leave_a_cluster_that_serves() {
     let cluster = Cluster::new(3, 0);
     let clock = |ahead_ms| TestNow::at(cluster.born.plus_ms(5_000 + ahead_ms));
     for ahead_ms in [TEN_YEARS_MS, 0, 0] {
-        let peers = Arc::new(Others::default());
-        for (seat, now) in [(2, clock(ahead_ms)), (3, clock(0))] {
-            peers.0.lock().unwrap().insert(Seat(seat), PeerBehaviour::Honest(node(&cluster, seat, &now, Arc::default())));
-        }
+        let peers = InProcess::new([honest(&cluster, 2, &clock(ahead_ms)), honest(&cluster, 3, &clock(0))]);
         let _refused_or_not = propose(&node(&cluster, 1, &clock(ahead_ms), peers), &cluster).await;
     }
     let serves = dstack_release::clearance::check_clock(cluster.log_time(), clock(0).get());
@@ -199,16 +177,15 @@ async fn s7_wrong_clocks_that_are_set_right_leave_a_cluster_that_serves() {
 }
 
 /// The node saw log time go, then its host sets its clock.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn s7_a_clock_that_leaves_log_time_is_not_signed_and_stops_no_beacon() {
     let cluster = Cluster::new(3, 0);
     let clocks = [1, 2, 3].map(|_| TestNow::at(cluster.born.plus_ms(1_000)));
-    let peers = Arc::new(Others::default());
-    for seat in [2u16, 3] {
+    let peers = InProcess::new([2u16, 3].map(|seat| {
         let other = node(&cluster, seat, &clocks[usize::from(seat) - 1], Arc::default());
         assert!(other.reading(ask(&cluster)).is_ok());
-        peers.0.lock().unwrap().insert(Seat(seat), PeerBehaviour::Honest(other));
-    }
+        (seat, answering(other))
+    }));
     let leader = node(&cluster, 1, &clocks[0], peers);
     assert!(leader.reading(ask(&cluster)).is_ok());
     // Its own clock, the leader's: an hour ahead, ten years ahead, an hour behind.
@@ -230,15 +207,13 @@ async fn s7_a_clock_that_leaves_log_time_is_not_signed_and_stops_no_beacon() {
 }
 
 /// All nodes were off for a week: right clocks, and no beacon that any of them saw live.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn s7_a_cluster_that_was_off_for_a_week_waits_for_its_operators_and_makes_no_leaves_meanwhile() {
     const WEEK_MS: u64 = 7 * 86_400_000;
     let cluster = Cluster::new(3, 0);
     let leader = |after_ms: u64| {
         let now = TestNow::at(cluster.born.plus_ms(after_ms));
-        let peers = Arc::new(Others::default());
-        peers.0.lock().unwrap().insert(Seat(2), PeerBehaviour::Honest(node(&cluster, 2, &now, Arc::default())));
-        node(&cluster, 1, &now, peers)
+        node(&cluster, 1, &now, InProcess::new([honest(&cluster, 2, &now)]))
     };
     let size = cluster.log.size();
     let refusal = propose(&leader(WEEK_MS), &cluster).await.unwrap_err();

@@ -1,41 +1,21 @@
 //! Tests of timelocks with restarts and invalid answers.
 
-use dstack_actors::ports::Later;
-
 use super::*;
 use dstack_test_cluster::cluster::{APP, Cluster};
+use dstack_test_cluster::peers::{InProcess, PeerBehaviour};
 use dstack_test_cluster::until;
 
-#[derive(Default)]
-struct Others(Mutex<BTreeMap<Seat, PeerBehaviour>>);
-
-enum PeerBehaviour {
-    Honest(Arc<Timelocks>),
-    Replies(Vec<u8>),
-}
-
-impl Peers for Others {
-    fn post(&self, seat: Seat, _path: &'static str, body: Vec<u8>, _timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
-        let answer = match self.0.lock().unwrap().get(&seat) {
-            Some(PeerBehaviour::Honest(node)) => node.mono(&body.try_into().unwrap()).map(|mono| encode_mono(&mono)),
-            Some(PeerBehaviour::Replies(bytes)) => Ok(bytes.clone()),
-            None => Err(Refusal::new(RefusalCode::NotReady, "a running node", "none")),
-        };
-        Box::pin(std::future::ready(answer))
-    }
-    fn latency(&self, _seat: Seat) -> Option<Duration> {
-        None
-    }
+fn honest(node: Arc<Timelocks>) -> PeerBehaviour {
+    PeerBehaviour::Answers(Arc::new(move |body| node.mono(body.try_into().unwrap()).map(|mono| encode_mono(&mono))))
 }
 
 fn node(cluster: &Cluster, seat: u16, peers: Vec<(u16, PeerBehaviour)>) -> Arc<Timelocks> {
-    let peers = peers.into_iter().map(|(seat, behaviour)| (Seat(seat), behaviour)).collect();
     Arc::new(Timelocks {
         cluster_id: cluster.id,
         seat: Seat(seat),
         node_key: Arc::clone(&cluster.keys[usize::from(seat) - 1]),
         log: cluster.log.node(seat == 1),
-        peers: Arc::new(Others(Mutex::new(peers))),
+        peers: InProcess::new(peers),
         began: Mutex::default(),
     })
 }
@@ -55,11 +35,11 @@ fn in_force(cluster: &Cluster) -> bool {
 
 /// A second of every clock passes, the log's too.
 async fn a_second_passes(cluster: &Cluster) {
-    tokio::time::sleep(Duration::from_millis(1050)).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(cluster.beacon(cluster.log_time().plus_ms(1000)), None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_speaks_only_of_what_it_saw_begin() {
     let (cluster, action_id) = waiting();
     let node = node(&cluster, 2, vec![]);
@@ -70,7 +50,7 @@ async fn a_node_speaks_only_of_what_it_saw_begin() {
     node.started(action_id);
     let mono = node.mono(&action_id).unwrap();
     assert_eq!(mono.index, NodeIndex(2));
-    assert!((120..60_000).contains(&mono.elapsed_ms), "{}", mono.elapsed_ms);
+    assert_eq!(mono.elapsed_ms, 120);
     assert!(verify(&cluster.keys[1].public(), &mono.signed_bytes(&cluster.id, &action_id), &mono.sig));
     assert!(!verify(&cluster.keys[1].public(), &mono.signed_bytes(&cluster.id, &[0; 16]), &mono.sig), "of this action alone");
     assert_eq!(node.mono(&[0xee; 16]).unwrap_err().code, RefusalCode::UnknownAction);
@@ -97,11 +77,11 @@ fn a_mono_has_one_encoding() {
     assert_eq!(decode_mono(&[bytes, vec![0]].concat()), None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_action_takes_effect_when_t_clocks_say_so() {
     let (cluster, action_id) = waiting();
     let second = node(&cluster, 2, vec![]);
-    let leader = node(&cluster, 1, vec![(2, PeerBehaviour::Honest(Arc::clone(&second)))]);
+    let leader = node(&cluster, 1, vec![(2, honest(Arc::clone(&second)))]);
     assert_eq!(leader.activate(action_id).await.unwrap_err().code, RefusalCode::UnknownAction);
     leader.started(action_id);
     assert_eq!(leader.activate(action_id).await.unwrap_err().code, RefusalCode::TimelockRunning);
@@ -116,14 +96,14 @@ async fn an_action_takes_effect_when_t_clocks_say_so() {
     assert!(in_force(&cluster));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_bad_answer_does_not_hold_an_action_back() {
     let forged = |index: u16| encode_mono(&Mono { index: NodeIndex(index), elapsed_ms: u64::MAX, sig: [1; 64] });
     for bad in [forged(3), forged(9), forged(1), b"noise".to_vec(), Vec::new()] {
         let (cluster, action_id) = waiting();
         let second = node(&cluster, 2, vec![]);
         second.started(action_id);
-        let peers = vec![(2, PeerBehaviour::Honest(second)), (3, PeerBehaviour::Replies(bad))];
+        let peers = vec![(2, honest(second)), (3, PeerBehaviour::Replies(bad))];
         let leader = node(&cluster, 1, peers);
         leader.started(action_id);
         a_second_passes(&cluster).await;
@@ -132,11 +112,11 @@ async fn one_bad_answer_does_not_hold_an_action_back() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_leader_activates_by_itself_and_counts_what_a_snapshot_brought() {
     let (cluster, action_id) = waiting();
     let second = node(&cluster, 2, vec![]);
-    let leader = node(&cluster, 1, vec![(2, PeerBehaviour::Honest(Arc::clone(&second)))]);
+    let leader = node(&cluster, 1, vec![(2, honest(Arc::clone(&second)))]);
     // Neither node was notified of the timelock: they find it in the state.
     let tasks = [tokio::spawn(Arc::clone(&second).run()), tokio::spawn(Arc::clone(&leader).run())];
     until("both to count", || (second.mono(&action_id).is_ok() && leader.mono(&action_id).is_ok()).then_some(())).await;

@@ -41,7 +41,7 @@ fn expiry(evidence: &[u8]) -> UnixMillis {
 #[test]
 fn s8_server_certificates_are_renewed_in_time_until_the_node_is_revoked() {
     run(async {
-        let (cluster, net) = (Cluster::new(3, 0), Net::new());
+        let (cluster, net) = (Cluster::new(3, 0).without_identity(), Net::new());
         let members = Member::formed(&cluster, &net).await;
         let node = Node::with(&cluster, 3, members[2].shares.clone(), cluster.verifier(), 8);
         let parts = parts(&cluster, &node, Arc::new(members[2].signing.clone()));
@@ -106,7 +106,7 @@ fn a_certificate_that_is_applied_late_is_installed_and_logged_once() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let _logging = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).finish());
     run(async {
-        let (cluster, net) = (Cluster::new(3, 0), Net::new());
+        let (cluster, net) = (Cluster::new(3, 0).without_identity(), Net::new());
         let members = Member::formed(&cluster, &net).await;
         let node = Node::with(&cluster, 3, members[2].shares.clone(), cluster.verifier(), 8);
         let parts = parts(&cluster, &node, Arc::new(AppliedLate(members[2].signing.clone())));
