@@ -11,7 +11,7 @@
 use std::{
     io,
     sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use dstack_ledger::{DeferredSnapshot, EntryId, Leaf, Machine};
@@ -21,7 +21,7 @@ use openraft::{
     RaftSnapshotBuilder, Snapshot,
     storage::{EntryResponder, RaftStateMachine},
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 use tracing::{info, warn};
 
 use crate::{

@@ -7,7 +7,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError, RwLock},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use axum::{
@@ -21,6 +21,7 @@ use axum::{
 use dstack_ledger::Machine;
 use dstack_protocol::{Seat, limits::FRAME_BYTES_MAX};
 use dstack_ratls::{NodePeer, PeerError, peer_client::PeerClient};
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::{

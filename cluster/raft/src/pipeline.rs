@@ -221,18 +221,18 @@ mod tests {
         (before.take(), results.expect("an append waits for an answer that it should overlap"))
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn appends_overlap_on_a_long_link_only() {
         assert_eq!(run(LONG, &[1, 1, 0, 2], 1, None).await, (vec![0, 0, 1, 2], vec![Ok(1), Ok(2), Ok(2), Ok(4)]));
         assert_eq!(run(SHORT, &[1, 1, 0, 2], 4, None).await.0, [0, 0, 0, 0]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn nothing_follows_a_long_append_before_its_answer() {
         assert_eq!(run(LONG, &[1, 17, 1, 1], 2, None).await.0, [0, 0, 0, 1]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_conflict_is_reported_unless_the_append_may_have_overtaken_another() {
         assert_eq!(run(LONG, &[1, 1, 1, 1], 1, Some(2)).await.1, [Ok(1), Ok(2)]);
         assert_eq!(run(LONG, &[1, 1, 1, 1], 1, Some(1)).await.1, [Ok(1), Err(1)]);
@@ -240,7 +240,7 @@ mod tests {
         assert_eq!(run(SHORT, &[1, 1, 1, 1], 4, Some(2)).await.1, [Ok(1), Ok(2), Err(2)]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn an_answer_to_an_append_from_before_a_read_does_not_count_for_the_empty_one_behind_it() {
         assert_eq!(run_with_read(LONG, &[1, 1, 0], 1, Some(2), Some(1)).await.1, [Ok(1)], "the empty append was refused");
         assert_eq!(run_with_read(LONG, &[1, 1, 0], 1, None, Some(1)).await.1, [Ok(1), Ok(2)]);

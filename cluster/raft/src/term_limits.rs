@@ -6,11 +6,11 @@
 use std::{
     collections::BTreeMap,
     sync::{Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use dstack_ratls::Now;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use crate::types::LogId;
 

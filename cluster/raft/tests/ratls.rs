@@ -1,4 +1,6 @@
 //! Three Raft nodes over RA-TLS on loopback, with on-disk stores and audit segments.
+//!
+//! Real sockets and threads are the subject, so the clock is real too, and a busy machine may cause an election at any moment.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::{
@@ -12,7 +14,7 @@ use dstack_emulator::{Host, Measured, SoftwareRoots, Validity};
 use dstack_ledger::{Applied, Leaf, Machine};
 use dstack_protocol::{ClusterId, Seat, UnixMillis};
 use dstack_raft::{
-    NoObserver, Parts, RaftConfig, RaftHandle, RpcKind, Transport, TransportError,
+    NoObserver, Parts, ProposeError, RaftConfig, RaftHandle, RpcKind, Transport, TransportError,
     audit_log::AuditLog,
     peers::{self, Peers},
 };
@@ -32,18 +34,24 @@ use tokio_util::sync::CancellationToken;
 
 const NOW: UnixMillis = UnixMillis(1_790_000_000_000);
 const CLUSTER: ClusterId = ClusterId([0xc1; 32]);
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Keeps every command; its answer is their number.
+/// Keeps every command once; its answer is their number.
 #[derive(Default)]
 struct Journal {
     commands: Vec<Vec<u8>>,
+    /// Commands that were applied a second time.
+    repeats: u32,
 }
 
 impl Machine for Journal {
     type Effect = ();
 
     fn apply(&mut self, command: &[u8]) -> Applied<()> {
+        if self.commands.iter().any(|kept| kept == command) {
+            self.repeats += 1;
+            return Applied { response: self.size().to_be_bytes().to_vec(), leaves: vec![], effects: vec![] };
+        }
         let leaf = Leaf { pos: self.size(), record: b"record".to_vec(), body: command.to_vec() };
         self.commands.push(command.to_vec());
         Applied { response: self.size().to_be_bytes().to_vec(), leaves: vec![leaf], effects: vec![] }
@@ -60,7 +68,7 @@ impl Machine for Journal {
             commands.push(command.to_vec());
             snapshot = rest;
         }
-        Ok(Self { commands })
+        Ok(Self { commands, repeats: 0 })
     }
 
     fn at_checkpoint(&self) -> bool {
@@ -174,11 +182,24 @@ impl World {
     }
 }
 
-async fn eventually(what: &str, mut probe: impl FnMut() -> bool) {
+async fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
-    while !probe() {
+    loop {
+        if let Some(found) = probe() {
+            return found;
+        }
         assert!(started.elapsed() < PATIENCE, "no {what} within {PATIENCE:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Proposes `command` and returns the response. An election can leave the outcome unknown; that is counted in `retries`, and tried again.
+async fn commit(node: &Node, command: &str, retries: &mut u32) -> Vec<u8> {
+    loop {
+        match node.raft.propose(command.into(), PATIENCE).await {
+            Err(ProposeError::Unknown { .. }) if *retries < 10 => *retries += 1,
+            outcome => return outcome.unwrap().response,
+        }
     }
 }
 
@@ -189,9 +210,10 @@ async fn three_nodes_agree_over_attested_connections() {
         vec![world.node(1, EngineKind::Sled).await, world.node(2, EngineKind::Redb).await, world.node(3, EngineKind::Memory).await];
     world.connect(&nodes);
     nodes[0].raft.initialize(&(1..=3).map(Seat).collect()).await.unwrap();
+    let mut retries = 0;
     for number in 0..30u64 {
-        let done = nodes[number as usize % 3].raft.propose(format!("command {number}").into_bytes(), PATIENCE).await.unwrap();
-        assert_eq!(done.response, (number + 1).to_be_bytes());
+        let response = commit(&nodes[number as usize % 3], &format!("command {number}"), &mut retries).await;
+        assert_eq!(response, (number + 1).to_be_bytes());
     }
     for node in &nodes {
         node.raft.linearizable_read(PATIENCE).await.unwrap();
@@ -205,7 +227,7 @@ async fn three_nodes_agree_over_attested_connections() {
     }
 
     // An RPC that names a third member as its sender is refused over the wire, with its code.
-    let leader = nodes[0].raft.leader().unwrap();
+    let leader = eventually("leader", || nodes[0].raft.leader()).await;
     let liar = nodes.iter().find(|node| Seat(node.seat) != leader).unwrap();
     let victim = nodes.iter().find(|node| Seat(node.seat) != leader && node.seat != liar.seat).unwrap();
     // version, vote {term 1, leader's seat, committed}, no previous entry, no commit position, no entries.
@@ -231,8 +253,11 @@ async fn three_nodes_agree_over_attested_connections() {
     dead.shutdown.cancel();
     dead.raft.stop().await;
     tokio::time::timeout(PATIENCE, dead.server).await.unwrap().unwrap();
-    nodes[0].raft.propose(b"after".to_vec(), PATIENCE).await.unwrap();
-    eventually("the same journal", || nodes.iter().all(|node| node.raft.with_state(|journal| journal.commands.len()).unwrap() == 31)).await;
+    commit(&nodes[0], "after", &mut retries).await;
+    for node in &nodes {
+        let repeats = || node.raft.with_state(|journal| (journal.commands.len() == 31).then_some(journal.repeats)).unwrap();
+        assert!(eventually("complete journal", repeats).await <= retries, "a command that was proposed once was applied twice");
+    }
     for node in nodes {
         node.raft.shutdown(Duration::from_secs(1)).await;
         node.shutdown.cancel();

@@ -1,9 +1,10 @@
 //! Calls to other nodes, with a time limit.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_ledger::Machine;
 use dstack_protocol::Seat;
+use tokio::time::Instant;
 
 use super::{RaftHandle, elapsed_ms, wire_ms};
 use crate::{

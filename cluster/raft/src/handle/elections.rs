@@ -7,12 +7,12 @@
 
 use std::{
     sync::{Arc, Weak, atomic::Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use dstack_ledger::Machine;
 use openraft::{async_runtime::watch::WatchReceiver as _, raft::TransferLeaderRequest};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use super::{RaftHandle, Shared};
@@ -78,7 +78,8 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
             sleep(pause).await;
             let Some(this) = shared.upgrade().map(|shared| Self { shared }) else { return };
             let (vote, silence) = (this.vote(), || this.shared.server.gate.leader_silence());
-            pause = overdue.checked_sub(silence()).unwrap_or(heartbeat / 2);
+            // A pause of zero would repeat this loop until the clock moves.
+            pause = overdue.checked_sub(silence()).filter(|left| !left.is_zero()).unwrap_or(heartbeat / 2);
             if silence() < overdue {
                 ended = None;
                 continue;

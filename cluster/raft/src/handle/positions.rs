@@ -6,11 +6,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Instant,
 };
 
 use dstack_protocol::Seat;
 use openraft::async_runtime::watch::WatchReceiver as _;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::{RETRY_PAUSE, RaftHandle, stopped};

@@ -1,9 +1,10 @@
 //! Clusters under faults: crashes, partitions, slow and lossy links, lagging nodes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_protocol::Seat;
 use dstack_storage::EngineKind;
+use tokio::time::Instant;
 
 use super::{Cluster, Fault, PATIENCE, eventually};
 use crate::{ProposeError, ReadError, RpcKind};
@@ -29,17 +30,17 @@ async fn survives_the_loss_of_its_leader(count: u16, engine: EngineKind) {
     assert_eq!(cluster.assert_equal(&all).await.map.len(), 2);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn three_nodes_survive_the_loss_of_their_leader_on_sled() {
     survives_the_loss_of_its_leader(3, EngineKind::Sled).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn five_nodes_survive_the_loss_of_their_leader_in_memory() {
     survives_the_loss_of_its_leader(5, EngineKind::Memory).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_cut_off_leader_acknowledges_nothing_and_gives_way_when_the_cut_heals() {
     let cluster = Cluster::formed(5, EngineKind::Memory).await;
     let all = [1, 2, 3, 4, 5];
@@ -66,7 +67,7 @@ async fn a_cut_off_leader_acknowledges_nothing_and_gives_way_when_the_cut_heals(
     assert!(cluster.node(old).with_state(|toy| toy.map.contains_key("majority")).unwrap());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn calls_to_a_silent_leader_end_soon_after_it_is_replaced() {
     let cluster = Cluster::formed(3, EngineKind::Memory).await;
     let old = cluster.leader(&[1, 2, 3]).await;
@@ -78,7 +79,7 @@ async fn calls_to_a_silent_leader_end_soon_after_it_is_replaced() {
     assert!(matches!(proposed, Err(ProposeError::Unknown { .. }) | Ok(_)) && read.is_ok(), "{proposed:?} {read:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_was_cut_off_does_not_raise_the_term() {
     let cluster = Cluster::formed(3, EngineKind::Memory).await;
     let leader = cluster.leader(&[1, 2, 3]).await;
@@ -118,17 +119,17 @@ async fn lagging_node_gets_a_snapshot(engine: EngineKind) {
     cluster.assert_equal(&[1, 2, 3]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_lagging_node_gets_a_snapshot_in_chunks_on_sled() {
     lagging_node_gets_a_snapshot(EngineKind::Sled).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_lagging_node_gets_a_snapshot_in_chunks_on_redb() {
     lagging_node_gets_a_snapshot(EngineKind::Redb).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_lost_answer_is_unknown_and_the_command_is_applied_once() {
     let cluster = Cluster::formed(3, EngineKind::Memory).await;
     let leader = cluster.leader(&[1, 2, 3]).await;
@@ -141,7 +142,7 @@ async fn a_lost_answer_is_unknown_and_the_command_is_applied_once() {
     assert_eq!((state.size, state.map.len()), (1, 1));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn slow_wires_slow_the_cluster_down_and_break_nothing() {
     let cluster = Cluster::formed(3, EngineKind::Memory).await;
     for from in 1..=3 {
@@ -155,18 +156,20 @@ async fn slow_wires_slow_the_cluster_down_and_break_nothing() {
     assert_eq!(cluster.assert_equal(&[1, 2, 3]).await.map.len(), 10);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn acknowledged_writes_survive_crashes_of_changing_leaders() {
     let mut cluster = Cluster::formed(3, EngineKind::Redb).await;
     let all = [1, 2, 3];
     let mut acknowledged = Vec::new();
     for round in 0..4 {
         let leader = cluster.leader(&all).await;
-        let writers: Vec<_> = (0..20)
+        let writers: Vec<_> = (0..20u16)
             .map(|number| {
                 let key = format!("r{round}n{number}");
                 let handle = cluster.node(1 + number % 3).clone();
                 tokio::spawn(async move {
+                    // Writes that began together would share one flush, and all be answered before the crash.
+                    tokio::time::sleep(Duration::from_millis(number.into())).await;
                     let done = handle.propose(format!("set {key} v").into_bytes(), Duration::from_secs(3)).await;
                     done.is_ok().then_some(key)
                 })
@@ -189,7 +192,7 @@ async fn acknowledged_writes_survive_crashes_of_changing_leaders() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_lost_its_disk_is_sent_everything_again_by_the_same_leader() {
     let mut cluster = Cluster::formed(3, EngineKind::Memory).await;
     let leader = cluster.leader(&[1, 2, 3]).await;
@@ -209,7 +212,7 @@ async fn a_node_that_lost_its_disk_is_sent_everything_again_by_the_same_leader()
     assert_eq!(cluster.leader(&[1, 2, 3]).await, leader);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_restarts_is_elected_again_before_it_leads() {
     let mut cluster = Cluster::formed(1, EngineKind::Redb).await;
     cluster.set(1, "a", "1").await.unwrap();

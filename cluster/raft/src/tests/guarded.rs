@@ -104,7 +104,7 @@ impl Scene {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn refuses_rpcs_that_name_another_node_as_their_sender() {
     let scene = Scene::set().await;
     let claimed = u64::from(scene.leader);
@@ -124,7 +124,7 @@ async fn refuses_rpcs_that_name_another_node_as_their_sender() {
     scene.still_works().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn refuses_impossible_and_oversized_rpcs_and_goes_on() {
     let scene = Scene::set().await;
     let seat = u64::from(scene.liar);
@@ -149,7 +149,7 @@ async fn refuses_impossible_and_oversized_rpcs_and_goes_on() {
     scene.still_works().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_elected_leader_that_contradicts_an_applied_entry_is_cut_off_and_the_node_goes_on() {
     let mut scene = Scene::set().await;
     let applied = scene.cluster.node(scene.victim).watch_applied().index().unwrap();
@@ -171,7 +171,7 @@ async fn an_elected_leader_that_contradicts_an_applied_entry_is_cut_off_and_the_
     assert_eq!(forged.as_deref(), Some("1"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_nobody_elected_is_not_followed() {
     for count in [3, 5] {
         let scene = Scene::of(count).await;
@@ -198,7 +198,7 @@ async fn a_leader_that_nobody_elected_is_not_followed() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn one_vote_of_five_elects_no_leader() {
     let scene = Scene::of(5).await;
     let usurper = scene.elected().await;
@@ -209,7 +209,7 @@ async fn one_vote_of_five_elects_no_leader() {
     scene.goes_on().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_leader_of_an_earlier_term_hears_of_its_successor_whatever_its_log_holds() {
     let scene = Scene::set().await;
     let applied = scene.cluster.node(scene.victim).watch_applied().index().unwrap();
@@ -224,7 +224,7 @@ async fn a_leader_of_an_earlier_term_hears_of_its_successor_whatever_its_log_hol
     scene.still_works().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_claimed_position_that_no_log_reaches_keeps_nobody_from_voting() {
     let mut scene = Scene::set().await;
     scene.cluster.kill(scene.victim).await;
@@ -240,7 +240,7 @@ async fn a_claimed_position_that_no_log_reaches_keeps_nobody_from_voting() {
     scene.goes_on().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_leader_commits_nothing_that_it_did_not_send() {
     let scene = Scene::set().await;
     let usurper = scene.elected().await;
@@ -260,7 +260,7 @@ async fn a_leader_commits_nothing_that_it_did_not_send() {
     scene.goes_on().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_candidate_does_not_end_anothers_lease_by_its_own_claim() {
     let scene = Scene::set().await;
     let leader_id = LeaderId { term: scene.term + 1, node_id: u64::from(scene.liar) };
@@ -277,7 +277,7 @@ async fn a_candidate_does_not_end_anothers_lease_by_its_own_claim() {
     scene.still_works().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_snapshots_position_must_match_its_state() {
     let scene = Scene::set().await;
     let leader = scene.elected().await;
@@ -290,7 +290,7 @@ async fn a_snapshots_position_must_match_its_state() {
     scene.goes_on().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn refuses_a_configuration_whose_voters_hold_no_seat() {
     let scene = Scene::set().await;
     scene.cluster.node(1).propose(b"seats 1,2,3".to_vec(), PATIENCE).await.unwrap();
@@ -318,7 +318,7 @@ async fn refuses_a_configuration_whose_voters_hold_no_seat() {
     assert_eq!(victim.status().voters, (1..=3).map(Seat).collect());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn refuses_snapshots_that_the_machine_does_not_accept() {
     let scene = Scene::set().await;
     let leader = scene.elected().await;
@@ -349,7 +349,7 @@ async fn refuses_snapshots_that_the_machine_does_not_accept() {
     eventually("the victim to go on", || victim.status().running.is_ok().then_some(())).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn k3_a_snapshot_that_appends_overtake_is_refused_and_stops_nobody() {
     let scene = Scene::set().await;
     let (leader, victim) = (scene.elected().await, scene.cluster.node(scene.victim));
@@ -378,7 +378,7 @@ async fn k3_a_snapshot_that_appends_overtake_is_refused_and_stops_nobody() {
     assert_eq!(victim.status().running, Ok(()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn m10_no_series_of_terms_puts_a_node_out_of_the_reach_of_the_others() {
     let mut scene = Scene::set().await;
     scene.elected().await;
@@ -394,7 +394,7 @@ async fn m10_no_series_of_terms_puts_a_node_out_of_the_reach_of_the_others() {
     scene.goes_on().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn m10_a_member_cannot_restart_every_election() {
     let mut scene = Scene::set().await;
     scene.cluster.kill(scene.liar).await;
@@ -424,7 +424,7 @@ async fn m10_a_member_cannot_restart_every_election() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn k3_a_vote_that_a_peer_only_reports_elects_nobody() {
     for terms_ahead in [0, 5] {
         let mut scene = Scene::set().await;
@@ -442,7 +442,7 @@ async fn k3_a_vote_that_a_peer_only_reports_elects_nobody() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn k3_an_append_that_is_rejected_commits_nothing() {
     let scene = Scene::set().await;
     let (leader, victim) = (scene.elected().await, scene.cluster.node(scene.victim));
@@ -457,7 +457,7 @@ async fn k3_an_append_that_is_rejected_commits_nothing() {
 }
 
 /// Well-formed appends with arbitrary positions near the end of the log. This build has openraft's own assertions on.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn k3_no_series_of_appends_stops_a_follower() {
     let scene = Scene::set().await;
     let victim = scene.cluster.node(scene.victim);
@@ -491,7 +491,7 @@ async fn k3_no_series_of_appends_stops_a_follower() {
     assert_eq!(victim.wait_applied(index, PATIENCE).await, Ok(true));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_panic_of_the_raft_core_is_reported_as_a_halt() {
     let cluster = Cluster::formed(1, EngineKind::Memory).await;
     let _failed = cluster.node(1).raft().with_raft_state::<_, ()>(|_| panic!("planted")).await;

@@ -8,7 +8,7 @@ use dstack_storage::EngineKind;
 use super::{Cluster, Fault, PATIENCE, eventually};
 use crate::{Abstention, MembersError, ProposeError, RpcKind, Voting, tests::toy::Toy};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn one_node_elects_itself_and_applies() {
     let cluster = Cluster::formed(1, EngineKind::Memory).await;
     assert_eq!(cluster.set(1, "a", "1").await.unwrap().response, b"was nothing");
@@ -16,7 +16,7 @@ async fn one_node_elects_itself_and_applies() {
     assert_eq!(cluster.node(1).initialize(&BTreeSet::from([Seat(1)])).await, Err(MembersError::AlreadyFormed));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_follower_flushes_deferred_leaves_on_demand_and_every_node_in_the_end() {
     let cluster = Cluster::formed(3, EngineKind::Memory).await;
     cluster.nodes.values().for_each(|node| node.leaf_sink.1.is_on.store(true, SeqCst));
@@ -27,11 +27,8 @@ async fn a_follower_flushes_deferred_leaves_on_demand_and_every_node_in_the_end(
         raft.secure_leaves().await.unwrap();
         assert!(was_leader || !node.leaf_sink.1.is_unflushed.load(SeqCst), "seat {}", node.seat);
     }
-    let began = std::time::Instant::now();
-    while cluster.nodes.values().any(|node| node.leaf_sink.1.is_unflushed.load(SeqCst)) {
-        assert!(began.elapsed() < PATIENCE, "leaves stay deferred");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let is_flushed = || cluster.nodes.values().all(|node| !node.leaf_sink.1.is_unflushed.load(SeqCst));
+    eventually("flush of the deferred leaves", || is_flushed().then_some(())).await;
 }
 
 async fn every_node_proposes(count: u16, engine: EngineKind) {
@@ -57,22 +54,22 @@ async fn every_node_proposes(count: u16, engine: EngineKind) {
     assert!(proposes >= u64::from(count) - 1, "followers did not forward: {proposes}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn three_nodes_propose_through_any_of_them_in_memory() {
     every_node_proposes(3, EngineKind::Memory).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn three_nodes_propose_through_any_of_them_on_sled() {
     every_node_proposes(3, EngineKind::Sled).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn five_nodes_propose_through_any_of_them_on_redb() {
     every_node_proposes(5, EngineKind::Redb).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn proposals_side_by_side_are_all_applied_in_one_order() {
     let cluster = Cluster::formed(3, EngineKind::Memory).await;
     let proposals = (0..300u32).map(|number| {
@@ -106,12 +103,12 @@ async fn comes_back_from_disk(engine: EngineKind) {
     assert!((1..=3).any(|seat| replays(seat) > 0), "nothing was replayed");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_cluster_comes_back_from_sled() {
     comes_back_from_disk(EngineKind::Sled).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_cluster_comes_back_from_redb() {
     comes_back_from_disk(EngineKind::Redb).await;
 }
@@ -141,17 +138,17 @@ async fn snapshot_and_restart(engine: EngineKind) {
     assert_eq!(cluster.nodes[&1].watcher.restored.lock().unwrap().as_slice(), [checkpoint.index]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_checkpoint_is_stored_the_log_purged_and_both_used_at_start_on_sled() {
     snapshot_and_restart(EngineKind::Sled).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_checkpoint_is_stored_the_log_purged_and_both_used_at_start_on_redb() {
     snapshot_and_restart(EngineKind::Redb).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn no_snapshot_without_a_checkpoint() {
     let cluster = Cluster::formed(1, EngineKind::Memory).await;
     for number in 0..50 {
@@ -161,7 +158,7 @@ async fn no_snapshot_without_a_checkpoint() {
     assert_eq!(cluster.node(1).status().snapshot_index, None);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_learner_becomes_a_voter_only_with_an_admitted_seat() {
     let cluster = Cluster::start(4, EngineKind::Memory).await;
     let three: BTreeSet<Seat> = (1..=3).map(Seat).collect();
@@ -186,7 +183,7 @@ async fn a_learner_becomes_a_voter_only_with_an_admitted_seat() {
     assert!(rest.contains(&cluster.leader(&rest).await));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_leader_hands_over_before_it_shuts_down() {
     let config = crate::RaftConfig { election_min_ms: 3_000, election_max_ms: 4_000, ..Default::default() };
     let mut cluster = Cluster::start_with(3, EngineKind::Memory, config).await;
@@ -194,7 +191,7 @@ async fn a_leader_hands_over_before_it_shuts_down() {
     let leader = cluster.leader(&[1, 2, 3]).await;
     eventually("the published leadership", || cluster.node(leader).watch_leadership().borrow().is_leader.then_some(())).await;
     let term = cluster.node(leader).status().leadership.term;
-    let started = std::time::Instant::now();
+    let started = tokio::time::Instant::now();
     cluster.node(leader).shutdown(PATIENCE).await;
     cluster.kill(leader).await;
     let rest: Vec<u16> = (1..=3).filter(|seat| *seat != leader).collect();
@@ -205,7 +202,7 @@ async fn a_leader_hands_over_before_it_shuts_down() {
     cluster.set(rest[0], "a", "1").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_lost_its_disk_votes_after_its_peers_confirm_a_position() {
     let mut cluster = Cluster::formed(3, EngineKind::Memory).await;
     for number in 0..5 {
@@ -237,7 +234,7 @@ async fn a_node_that_lost_its_disk_votes_after_its_peers_confirm_a_position() {
     cluster.set(lost, "after", "v").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn new_nodes_form_a_cluster_by_telling_each_other_that_they_are_new() {
     let mut cluster = Cluster::start(3, EngineKind::Memory).await;
     for seat in 1..=3 {
@@ -264,7 +261,7 @@ async fn new_nodes_form_a_cluster_by_telling_each_other_that_they_are_new() {
     assert_eq!(cluster.assert_equal(&[1, 2, 3]).await.size, 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_is_not_confirmed_gives_no_vote() {
     let mut cluster = Cluster::formed(3, EngineKind::Memory).await;
     cluster.set(1, "a", "1").await.unwrap();
@@ -305,12 +302,12 @@ async fn elects_beyond_a_claimed_term(is_victim_ahead: bool) {
     assert!(elected != behind && cluster.node(elected).status().voted_term > claimed);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_names_a_claimed_term_to_the_candidates_that_it_refuses() {
     elects_beyond_a_claimed_term(false).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_with_the_longest_log_stands_despite_a_claimed_term() {
     elects_beyond_a_claimed_term(true).await;
 }

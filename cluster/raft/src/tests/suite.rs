@@ -13,7 +13,7 @@ use openraft::{
 };
 use tempfile::TempDir;
 
-use super::{RecordingSink, open_writer};
+use super::{RecordingSink, open_store, start_writer};
 use crate::{
     NoObserver,
     apply::{State, StateMachine},
@@ -93,7 +93,7 @@ struct Builder(EngineKind);
 impl StoreBuilder<TypeConfig, Gapless, StateMachine<Toy, NoObserver>, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, Gapless, StateMachine<Toy, NoObserver>), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
-        let disk = Disk::open(open_writer(self.0, dir.path())).unwrap();
+        let disk = Disk::open(start_writer(open_store(self.0, dir.path()))).unwrap();
         let state = Arc::new(State::new(Toy { checkpoint_everywhere: true, ..Toy::default() }));
         let sink = crate::leaf_writer::LeafWriter::new(Box::new(RecordingSink::default()), disk.clone());
         let log = LogStorage::new(disk.clone(), state.watch_applied());
@@ -105,17 +105,17 @@ async fn passes(engine: EngineKind) {
     Suite::<TypeConfig, Gapless, StateMachine<Toy, NoObserver>, Builder, TempDir>::test_all(Builder(engine)).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn memory_passes_the_storage_suite() {
     passes(EngineKind::Memory).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn sled_passes_the_storage_suite() {
     passes(EngineKind::Sled).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn redb_passes_the_storage_suite() {
     passes(EngineKind::Redb).await;
 }
