@@ -111,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn rotates_before_the_end_and_survives_a_failing_device() {
         let time = Arc::new(AtomicU64::new(1_790_000_000_000));
         let clock = Arc::clone(&time);

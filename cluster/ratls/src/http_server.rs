@@ -248,7 +248,7 @@ mod tests {
     use super::*;
     use crate::limits::Limits;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_client_may_finish_the_body_of_a_request_that_is_refused_already() {
         let (client, server) = tokio::io::duplex(64 * 1024);
         let router = Router::new().fallback(async || StatusCode::BAD_REQUEST);

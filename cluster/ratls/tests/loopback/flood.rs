@@ -1,11 +1,12 @@
 //! Connection floods: bounded connections and memory, peers and administration still served.
 //!
-//! The floods come from processes of their own: this executable, started again with one ignored test.
+//! The floods come from processes of their own: this executable, started again with one ignored test. Threads and the kernel's
+//! queues are the subject, so these tests run in real time, and they count what happens instead of timing it.
 
 use std::collections::{HashSet, VecDeque};
-use std::io::Write;
+use std::io::{Read as _, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use axum::Router;
@@ -17,6 +18,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
 
+use crate::clock::{PATIENCE, until};
 use crate::raw;
 use crate::world::*;
 
@@ -26,6 +28,7 @@ const ORDER: &str = "DSTACK_TEST_FLOOD";
 #[derive(Clone, Copy)]
 struct Order {
     target: SocketAddr,
+    /// The least number. The flood goes on until its standard input is closed.
     attempts: usize,
     /// Held open at once.
     held: usize,
@@ -47,7 +50,7 @@ impl Order {
     }
 
     fn start(self) -> Child {
-        in_child("flood::flooder").env(ORDER, self.to_text()).spawn().unwrap()
+        in_child("flood::flooder").env(ORDER, self.to_text()).stdin(Stdio::piped()).spawn().unwrap()
     }
 }
 
@@ -67,7 +70,8 @@ fn flooder() {
     let hello = if hello { raw::client_hello(ALPN_NODE) } else { Vec::new() };
     let mut held = VecDeque::new();
     let mut connected = 0usize;
-    for attempt in 0..attempts {
+    let input = std::thread::spawn(|| std::io::stdin().read_to_end(&mut Vec::new()));
+    for attempt in (0..).take_while(|attempt| *attempt < attempts || !input.is_finished()) {
         let source = if network == 0 { Ipv4Addr::LOCALHOST } else { Ipv4Addr::new(127, 0, network, 1 + (attempt % 8) as u8) };
         if let Ok(mut stream) = connect_from(source, target) {
             connected += 1;
@@ -124,8 +128,9 @@ struct Seen {
 }
 
 /// Floods a server. Meanwhile it must keep serving an open node connection, new node connections from the known address 127.0.0.1, and the
-/// admin listener. A new connection may retry.
-async fn endure(limits: Limits, flood: impl FnOnce(SocketAddr) -> Vec<Order>) -> Seen {
+/// admin listener. A new connection may retry. The flood lasts until several were served, and the server was seen with over `crowd`
+/// connections.
+async fn endure(limits: Limits, crowd: usize, flood: impl FnOnce(SocketAddr) -> Vec<Order>) -> Seen {
     raise_descriptor_limit();
     let world = World::new();
     let descriptors_max = limits.descriptors_max();
@@ -136,16 +141,22 @@ async fn endure(limits: Limits, flood: impl FnOnce(SocketAddr) -> Vec<Order>) ->
     let shutdown = CancellationToken::new();
     let admin_task = tokio::spawn(admin.run(Router::new().route("/healthz", get(async || "ok")), shutdown.clone()));
     let kept = world.dialer(1).peer(server.address, Default::default());
-    text(kept.post("/echo", "x", 5 * SECOND).await.unwrap());
+    text(kept.post("/echo", "x", PATIENCE).await.unwrap());
 
-    let (memory_before, mut seen) = (resident(), Seen::default());
+    let (memory_before, began, mut seen) = (resident(), Instant::now(), Seen::default());
     let mut flooders: Vec<Child> = flood(server.address).into_iter().map(Order::start).collect();
+    let mut dialer = world.dialer(3);
     while flooders.iter_mut().any(|child| child.try_wait().unwrap().is_none()) {
-        text(kept.post("/echo", "x", 5 * SECOND).await.unwrap());
+        // Without the pause, and with new evidence for each connection, this loop would take more processor time than the flood.
+        tokio::time::sleep(Duration::from_millis(40)).await;
+        if seen.newcomers % 16 == 15 {
+            dialer = world.dialer(3);
+        }
+        text(kept.post("/echo", "x", PATIENCE).await.unwrap());
         let connecting = Instant::now();
-        let newcomer = world.dialer(3).peer(server.address, Default::default());
-        while let Err(error) = newcomer.post("/echo", "x", 5 * SECOND).await {
-            assert!(connecting.elapsed() < 20 * SECOND, "a known peer cannot connect: {error}");
+        let newcomer = dialer.peer(server.address, Default::default());
+        while let Err(error) = newcomer.post("/echo", "x", PATIENCE).await {
+            assert!(connecting.elapsed() < PATIENCE, "a known peer cannot connect: {error}");
             seen.retries += 1;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -153,24 +164,22 @@ async fn endure(limits: Limits, flood: impl FnOnce(SocketAddr) -> Vec<Order>) ->
         let mut stream = tokio::net::TcpStream::connect(admin_address).await.unwrap();
         stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
         let mut answer = String::new();
-        tokio::time::timeout(5 * SECOND, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
+        tokio::time::timeout(PATIENCE, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
         assert!(answer.ends_with("ok"), "{answer}");
         seen.connections_max = seen.connections_max.max(server.handle.connections());
         seen.memory_grown = seen.memory_grown.max(resident().saturating_sub(memory_before));
+        if seen.newcomers > 3 && seen.connections_max > crowd {
+            flooders.iter_mut().for_each(|child| child.stdin = None);
+        } else {
+            assert!(began.elapsed() < PATIENCE, "the flood did not reach the server: {seen:?}");
+        }
     }
     for mut child in flooders {
         assert!(child.wait().unwrap().success());
     }
-    assert!(seen.newcomers > 3, "{seen:?}");
     assert!(seen.connections_max <= descriptors_max, "{seen:?}");
     assert!(seen.memory_grown < 192 << 20, "{seen:?}");
-    tokio::time::timeout(20 * SECOND, async {
-        while server.handle.connections() > 8 {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    })
-    .await
-    .expect("the flood's connections were not forgotten");
+    until("the flood's connections are forgotten", async || server.handle.connections() <= 8).await;
     shutdown.cancel();
     admin_task.await.unwrap();
     server.stop().await;
@@ -184,10 +193,10 @@ async fn a_hundred_thousand_attempts_leave_peers_and_administration_served() {
     }
     let limits = Limits { greeting_timeout: 2 * SECOND, ..Limits::default() };
     // 4 × 25,000 attempts = 10⁵, 4 × 5,000 = 20,000 held at once.
-    let seen =
-        endure(limits, |target| (10..14).map(|network| Order { target, attempts: 25_000, held: 5_000, network, hello: false }).collect())
-            .await;
-    assert!(seen.connections_max > 500, "the flood did not reach the server: {seen:?}");
+    let seen = endure(limits, 500, |target| {
+        (10..14).map(|network| Order { target, attempts: 25_000, held: 5_000, network, hello: false }).collect()
+    })
+    .await;
     assert_eq!(seen.retries, 0, "strangers took nothing from a known peer: {seen:?}");
 }
 
@@ -196,8 +205,10 @@ async fn a_flood_from_a_peers_own_address_does_not_shut_it_out() {
     if ran_with_one_arena("a_flood_from_a_peers_own_address_does_not_shut_it_out") {
         return;
     }
-    endure(Limits::default(), |target| (0..2).map(|_| Order { target, attempts: 6_000, held: 3_000, network: 0, hello: false }).collect())
-        .await;
+    endure(Limits::default(), 8, |target| {
+        (0..2).map(|_| Order { target, attempts: 6_000, held: 3_000, network: 0, hello: false }).collect()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -206,7 +217,8 @@ async fn a_flood_of_half_handshakes_is_rate_limited() {
         return;
     }
     let limits = Limits { handshake_timeout: 2 * SECOND, ..Limits::default() };
-    endure(limits, |target| (20..22).map(|network| Order { target, attempts: 6_000, held: 3_000, network, hello: true }).collect()).await;
+    endure(limits, 8, |target| (20..22).map(|network| Order { target, attempts: 6_000, held: 3_000, network, hello: true }).collect())
+        .await;
 }
 
 #[test]
@@ -225,7 +237,7 @@ async fn out_of_descriptors() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
     let peer = world.dialer(1).peer(server.address, Default::default());
-    text(peer.post("/echo", "x", 5 * SECOND).await.unwrap());
+    text(peer.post("/echo", "x", PATIENCE).await.unwrap());
     let maximum = getrlimit(Resource::Nofile).maximum;
     // Our own ends count as well: of 100 descriptors a few dozen connections find no second one.
     setrlimit(Resource::Nofile, Rlimit { current: Some(100), maximum }).unwrap();
@@ -235,15 +247,9 @@ async fn out_of_descriptors() {
         std::thread::sleep(Duration::from_millis(2));
     }
     assert!(held.len() > 20);
-    text(peer.post("/echo", "x", 5 * SECOND).await.unwrap());
+    text(peer.post("/echo", "x", PATIENCE).await.unwrap());
     drop(held);
     let newcomer = world.dialer(3).peer(server.address, Default::default());
-    tokio::time::timeout(10 * SECOND, async {
-        while newcomer.post("/echo", "x", 2 * SECOND).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    })
-    .await
-    .unwrap();
+    until("a new peer is served", async || newcomer.post("/echo", "x", PATIENCE).await.is_ok()).await;
     server.stop().await;
 }

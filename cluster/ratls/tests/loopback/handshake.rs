@@ -14,7 +14,7 @@ fn bound_evidence(world: &World, spki: &[u8]) -> Option<Vec<u8>> {
     Some(world.evidence(&Measured::executable(NODE_BINARY), binding::ratls_certificate(spki)).unwrap())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn two_nodes_learn_each_other() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -29,7 +29,7 @@ async fn two_nodes_learn_each_other() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn nitro_evidence_serves_as_well() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -44,7 +44,7 @@ async fn nitro_evidence_serves_as_well() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn the_exchange_is_hybrid_and_nothing_can_be_resumed() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -61,7 +61,7 @@ async fn the_exchange_is_hybrid_and_nothing_can_be_resumed() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn tls_12_is_refused_by_server_and_client() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -74,7 +74,7 @@ async fn tls_12_is_refused_by_server_and_client() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn client_certificates_are_verified() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -108,7 +108,7 @@ async fn client_certificates_are_verified() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn nodes_must_show_a_certificate() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -119,7 +119,7 @@ async fn nodes_must_show_a_certificate() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn server_certificates_are_verified() {
     let world = World::new();
     let outcome = async |certificate| {
@@ -140,7 +140,7 @@ async fn server_certificates_are_verified() {
     assert!(matches!(outcome(other_binary).await, PeerVerifyError::NotAccepted { .. }));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_with_another_executable_is_refused() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -150,7 +150,7 @@ async fn a_node_with_another_executable_is_refused() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn certificates_expire() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -166,7 +166,7 @@ async fn certificates_expire() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn verdicts_are_kept_until_expiry_or_new_collateral() {
     let world = World::new();
     let peer_verifier = world.peer_verifier();
@@ -190,7 +190,7 @@ async fn verdicts_are_kept_until_expiry_or_new_collateral() {
     assert!(matches!(peer_verifier.identity(&evidence, now), Err(PeerVerifyError::Evidence { .. })));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_verdict_in_grace_ends_with_it_and_with_another_policy() {
     const DAY_MS: u64 = 86_400_000;
     let world = World::new();
@@ -221,7 +221,7 @@ async fn a_verdict_in_grace_ends_with_it_and_with_another_policy() {
     assert!(matches!(peer_verifier.identity(&evidence, now), Err(PeerVerifyError::Evidence { .. })), "a shorter grace counts at once");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn the_legacy_pair_of_extensions_is_read() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -255,7 +255,7 @@ impl dstack_ratls::PeerVerifier for Buggy {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_parser_that_panics_refuses_one_handshake_and_nothing_else() {
     // The hook of our binaries: were the panic on any other thread, this process would end here.
     dstack_runtime::hardening::install_panic_hook();

@@ -8,6 +8,7 @@ use dstack_ratls::hello::ExpectedPeer;
 use dstack_ratls::peer_client::PeerLimits;
 use dstack_ratls::{HelloIdentity, HelloSigner, PeerError};
 
+use crate::clock::{at_once, pass, until};
 use crate::world::*;
 
 /// Claims a key that it cannot sign with.
@@ -31,7 +32,7 @@ fn hello_code(error: PeerError) -> &'static str {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn wrong_hellos_are_refused_by_server_and_client() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -58,22 +59,24 @@ async fn wrong_hellos_are_refused_by_server_and_client() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn one_connection_carries_all_requests_at_once() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
     let peer = world.dialer(1).peer(server.address, Default::default());
-    let began = std::time::Instant::now();
     let requests = (0..50).map(|_| peer.post("/slow", "300", 10 * SECOND));
-    for answer in futures::future::join_all(requests).await {
+    let all_under_way = async {
+        server.slow_requests(50).await;
+        pass(SECOND).await;
+    };
+    for answer in tokio::join!(futures::future::join_all(requests), all_under_way).0 {
         assert_eq!(text(answer.unwrap()), "waited 300");
     }
-    assert!(began.elapsed() < 10 * SECOND, "requests ran one after another");
     assert_eq!(server.handle.connections(), 1);
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn failures_are_told_apart_and_the_connection_comes_back() {
     let world = World::new();
     let limits = PeerLimits {
@@ -87,7 +90,7 @@ async fn failures_are_told_apart_and_the_connection_comes_back() {
     let address = server.address;
     let peer = dialer.peer(address, Default::default());
     text(peer.post("/echo", "x", 5 * SECOND).await.unwrap());
-    let slow = peer.post("/slow", "5000", Duration::from_millis(200)).await.unwrap_err();
+    let slow = tokio::join!(peer.post("/slow", "5000", Duration::from_millis(200)), pass(SECOND)).0.unwrap_err();
     assert_eq!(slow, PeerError::Timeout { address, stage: "request", waited: Duration::from_millis(200) });
     assert_eq!(peer.post("/echo", vec![0; 1001], 5 * SECOND).await.unwrap_err(), PeerError::TooLarge { address, limit_bytes: 1000 });
     assert_eq!(peer.post("/nowhere", "", 5 * SECOND).await.unwrap().0, 404);
@@ -95,22 +98,15 @@ async fn failures_are_told_apart_and_the_connection_comes_back() {
 
     let down = peer.post("/echo", "x", 5 * SECOND).await.unwrap_err();
     assert!(matches!(down, PeerError::Unreachable { .. }), "{down:?}");
-    let began = std::time::Instant::now();
-    assert!(peer.post("/echo", "x", 5 * SECOND).await.is_err());
-    assert!(began.elapsed() < 3 * SECOND, "a peer known to be down answers at once");
+    assert!(at_once(peer.post("/echo", "x", 5 * SECOND)).await.is_err());
 
     let server = world.server_at(address, 2, Default::default(), world.source()).await;
-    tokio::time::timeout(10 * SECOND, async {
-        while peer.post("/echo", "x", 5 * SECOND).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    })
-    .await
-    .unwrap();
+    pass(Duration::from_millis(200)).await;
+    text(peer.post("/echo", "x", 5 * SECOND).await.unwrap());
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_old_connection_is_replaced_and_its_requests_finish() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -120,17 +116,16 @@ async fn an_old_connection_is_replaced_and_its_requests_finish() {
         let peer = peer.clone();
         async move { peer.post("/slow", "4000", 20 * SECOND).await }
     });
-    // A connection's age begins after its handshake, which may be slow.
-    while server.handle.connections() < 2 && !running.is_finished() {
-        tokio::time::sleep(Duration::from_millis(600)).await;
-        text(peer.post("/echo", "x", 5 * SECOND).await.unwrap());
-    }
+    server.slow_requests(1).await;
+    pass(Duration::from_millis(600)).await;
+    text(peer.post("/echo", "x", 5 * SECOND).await.unwrap());
     assert_eq!(server.handle.connections(), 2, "the old one is still finishing");
+    pass(Duration::from_millis(3400)).await;
     assert_eq!(text(running.await.unwrap().unwrap()), "waited 4000");
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn shutdown_lets_requests_finish() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -140,46 +135,67 @@ async fn shutdown_lets_requests_finish() {
         let peer = peer.clone();
         async move { peer.post("/slow", "3000", 20 * SECOND).await }
     });
-    tokio::time::sleep(Duration::from_millis(1000)).await;
+    server.slow_requests(1).await;
     let address = server.address;
     server.shutdown.cancel();
     // The listener is closed at once, not when the request ends.
-    while tokio::net::TcpStream::connect(address).await.is_ok() {
-        assert!(!running.is_finished(), "the listener outlived the request");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    until("the listener is closed", async || tokio::net::TcpStream::connect(address).await.is_err()).await;
+    assert!(!running.is_finished(), "the listener outlived the request");
+    pass(3 * SECOND).await;
     assert_eq!(text(running.await.unwrap().unwrap()), "waited 3000");
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn the_accepting_side_ends_old_connections_without_a_failed_request() {
     let world = World::new();
     let mut limits = dstack_ratls::Limits::default();
-    limits.node_http.age_max = Duration::from_millis(200);
+    let age_max = Duration::from_millis(200);
+    limits.node_http.age_max = age_max;
     let server = world.server(2, limits).await;
-    let peer = world.dialer(1).peer(server.address, Default::default());
-    let began = std::time::Instant::now();
-    let (mut done, mut failed) = (0, 0);
-    while began.elapsed() < 3 * SECOND {
-        match peer.post("/slow", "5", 5 * SECOND).await {
-            Ok(answer) => {
-                assert_eq!(text(answer), "waited 5");
-                done += 1;
-            }
-            Err(error) => {
-                println!("{error}");
-                failed += 1;
-            }
+    let dialer = world.dialer(1);
+    let connected = async || {
+        let peer = dialer.peer(server.address, Default::default());
+        text(peer.post("/echo", "x", 5 * SECOND).await.unwrap());
+        peer
+    };
+    let turns = async |count| {
+        for _ in 0..count {
+            tokio::task::yield_now().await;
         }
+    };
+
+    // The connection expires while the handler runs.
+    let peer = connected().await;
+    let expire = async {
+        server.slow_requests(1).await;
+        pass(SECOND).await;
+    };
+    assert_eq!(text(tokio::join!(peer.post("/slow", "500", 5 * SECOND), expire).0.unwrap()), "waited 500");
+    server.holds(0).await;
+
+    // The request crosses the server's GOAWAY. Each round sends it one turn of the scheduler later, from before the expiry until after it.
+    for round in 0..24 {
+        let peer = connected().await;
+        let request = async {
+            turns(round).await;
+            peer.post("/echo", "x", 5 * SECOND).await
+        };
+        let expire = async {
+            turns(8).await;
+            tokio::time::advance(age_max).await;
+        };
+        let (answer, ()) = tokio::join!(request, expire);
+        assert_eq!(answer.map(text), Ok("x".to_owned()), "round {round}");
+        // The request may have opened a new connection, which ends in the same way.
+        pass(age_max).await;
+        server.holds(0).await;
     }
-    assert!(done > 20, "{done}");
-    assert_eq!(failed, 0);
     server.stop().await;
 }
 
 /// Any machine that runs an allowed node can claim seat 2, but its evidence identifies the machine.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_machine_answers_for_no_seat_but_its_own() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;

@@ -1,7 +1,6 @@
 //! Administration and Unix sockets.
 
 use std::os::unix::fs::PermissionsExt;
-use std::time::{Duration, Instant};
 
 use axum::extract::Extension;
 use axum::routing::get;
@@ -10,6 +9,7 @@ use dstack_ratls::plain::{PlainLimits, PlainServer, UnixPeer, UnixServer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
 
+use crate::clock::{StoppedClock, at_once, pass};
 use crate::world::*;
 
 fn router() -> Router {
@@ -19,15 +19,13 @@ fn router() -> Router {
     Router::new().route("/who", get(who)).route("/health", get(async || Body::from("ok")))
 }
 
-async fn ask(stream: &mut (impl AsyncReadExt + AsyncWriteExt + Unpin), path: &str) -> String {
+async fn request(stream: &mut (impl AsyncWriteExt + Unpin), path: &str) {
     stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn unix_sockets_know_the_process_and_go_with_the_server() {
+    let _stopped = StoppedClock::new();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("agent.sock");
     // Left behind by a process that was killed.
@@ -39,7 +37,9 @@ async fn unix_sockets_know_the_process_and_go_with_the_server() {
     assert!(second.to_string().contains("another process"), "{second}");
     let task = tokio::spawn(server.run(router(), shutdown.clone()));
     let mut stream = tokio::net::UnixStream::connect(&path).await.unwrap();
-    let answer = ask(&mut stream, "/who").await;
+    request(&mut stream, "/who").await;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.unwrap();
     assert!(
         answer.ends_with(&format!(
             "{:?} {}",
@@ -49,7 +49,7 @@ async fn unix_sockets_know_the_process_and_go_with_the_server() {
         "{answer}"
     );
     shutdown.cancel();
-    tokio::time::timeout(10 * SECOND, task).await.unwrap().unwrap();
+    at_once(task).await.unwrap();
     assert!(!path.exists());
 
     std::fs::write(&path, "not a socket").unwrap();
@@ -57,8 +57,9 @@ async fn unix_sockets_know_the_process_and_go_with_the_server() {
     assert!(path.exists(), "a file that is no socket is left alone");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn the_admin_listener_sheds_idle_connections() {
+    let _stopped = StoppedClock::new();
     let mut limits = PlainLimits { connections_max: 8, ..PlainLimits::default() };
     limits.http.header_timeout = SECOND;
     let server = PlainServer::bind("127.0.0.1:0".parse().unwrap(), limits).await.unwrap();
@@ -69,17 +70,20 @@ async fn the_admin_listener_sheds_idle_connections() {
         silent.push(tokio::net::TcpStream::connect(address).await.unwrap());
     }
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
-    let answer = tokio::time::timeout(15 * SECOND, ask(&mut stream, "/health")).await.unwrap();
+    request(&mut stream, "/health").await;
+    pass(15 * SECOND).await;
+    let mut answer = String::new();
+    at_once(stream.read_to_string(&mut answer)).await.unwrap();
     assert!(answer.ends_with("ok"), "{answer}");
     shutdown.cancel();
-    tokio::time::timeout(10 * SECOND, task).await.unwrap().unwrap();
+    at_once(task).await.unwrap();
 }
 
-/// Follows a body that goes on for three times the idle timeout, a piece at a time; `None` where this machine stood still for so long
-/// between two pieces that the server had a right to hang up.
-async fn followed(idle: Duration) -> Option<String> {
+#[tokio::test(start_paused = true)]
+async fn a_body_that_goes_on_keeps_its_connection() {
+    let _stopped = StoppedClock::new();
     let mut limits = PlainLimits::default();
-    limits.http.idle_timeout = idle;
+    limits.http.idle_timeout = SECOND;
     let server = PlainServer::bind("127.0.0.1:0".parse().unwrap(), limits).await.unwrap();
     let (address, shutdown) = (server.local_address().unwrap(), CancellationToken::new());
     let (pieces, body) = tokio::sync::mpsc::channel::<&str>(1);
@@ -90,34 +94,18 @@ async fn followed(idle: Duration) -> Option<String> {
         Body::from_stream(pieces)
     };
     let task = tokio::spawn(server.run(Router::new().route("/log", get(log)), shutdown.clone()));
-    let reader = tokio::spawn(async move {
-        let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
-        ask(&mut stream, "/log").await
-    });
-    let (began, mut last, mut gap) = (Instant::now(), Instant::now(), Duration::ZERO);
-    while last - began < 3 * idle {
-        tokio::time::sleep(idle / 8).await;
-        if pieces.send("piece ").await.is_err() {
-            break;
-        }
-        gap = gap.max(last.elapsed());
-        last = Instant::now();
-    }
-    let _ = pieces.send("end").await;
-    drop(pieces);
-    let answer = tokio::time::timeout(30 * SECOND, reader).await.unwrap().unwrap();
-    shutdown.cancel();
-    tokio::time::timeout(10 * SECOND, task).await.unwrap().unwrap();
-    (gap < idle / 2).then_some(answer)
-}
+    let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
+    request(&mut stream, "/log").await;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_body_that_goes_on_keeps_its_connection() {
-    for idle in [1, 2, 4, 8] {
-        if let Some(answer) = followed(idle * SECOND).await {
-            assert!(answer.contains("end\r\n0\r\n"), "{answer}");
-            return;
-        }
+    // The body lasts three times as long as the idle timeout.
+    for _ in 0..24 {
+        pieces.send("piece").await.unwrap();
+        crate::raw::read_through(&mut stream, "piece\r\n").await;
+        pass(SECOND / 8).await;
     }
-    panic!("this machine stood still each time");
+    pieces.send("end").await.unwrap();
+    drop(pieces);
+    crate::raw::read_through(&mut stream, "end\r\n0\r\n").await;
+    shutdown.cancel();
+    at_once(task).await.unwrap();
 }

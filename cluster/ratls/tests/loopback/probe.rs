@@ -8,10 +8,11 @@ use dstack_ratls::probe::server_certificates;
 use rustls::version::{TLS12, TLS13};
 use std::time::Duration;
 
+use crate::clock::{StoppedClock, pass};
 use crate::raw::{RawCertificate, serve_once};
 use crate::world::*;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_probe_sees_the_evidence_of_a_node() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -21,15 +22,15 @@ async fn a_probe_sees_the_evidence_of_a_node() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_probe_takes_any_certificate_whose_key_signs() {
+    let world = World::new();
     for version in [&TLS12, &TLS13] {
         let plain = RawCertificate::with_evidence(|_| None);
         let shown = plain.chain[0].clone();
         let (address, _task) = serve_once(version, plain, b"http/1.1").await;
         assert_eq!(server_certificates(address, 5 * SECOND).await.unwrap(), vec![shown.to_vec()]);
     }
-    let world = World::new();
     let mut stolen = RawCertificate::with_evidence(|spki| {
         Some(world.evidence(&Measured::executable(NODE_BINARY), binding::ratls_certificate(spki)).unwrap())
     });
@@ -39,14 +40,14 @@ async fn a_probe_takes_any_certificate_whose_key_signs() {
     assert!(matches!(error, PeerError::Untrusted { .. } | PeerError::Protocol { .. }), "{error:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_probe_of_silence_and_of_other_protocols_ends() {
+    let _stopped = StoppedClock::new();
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let error = server_certificates(silent.local_addr().unwrap(), Duration::from_millis(200)).await.unwrap_err();
+    let probe = server_certificates(silent.local_addr().unwrap(), Duration::from_millis(200));
+    let error = tokio::join!(probe, pass(SECOND)).0.unwrap_err();
     assert!(matches!(error, PeerError::Timeout { .. }), "{error:?}");
-    let closed = silent.local_addr().unwrap();
-    drop(silent);
-    assert!(matches!(server_certificates(closed, SECOND).await.unwrap_err(), PeerError::Unreachable { .. }));
+    assert!(matches!(server_certificates(CLOSED, SECOND).await.unwrap_err(), PeerError::Unreachable { .. }));
     let other = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = other.local_addr().unwrap();
     let task = tokio::spawn(async move {

@@ -3,7 +3,6 @@
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::extract::Extension;
@@ -28,7 +27,7 @@ async fn listener(world: &World, balancer: &str) -> (SocketAddr, tokio_util::syn
         chain,
         verify: Arc::new(|_| Box::pin(async { None })),
         now: world.now(),
-        limits: Limits { greeting_timeout: Duration::from_secs(1), ..Limits::default() },
+        limits: Limits::default(),
         parser_threads: 1,
         router: Router::new().route("/whence", get(whence)),
     };
@@ -58,7 +57,7 @@ async fn whence(address: SocketAddr, header: &'static [u8]) -> Option<String> {
 
 const TOLD: &[u8] = b"PROXY TCP4 203.0.113.7 10.0.0.1 8080 443\r\n";
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn only_a_listed_balancer_may_report_the_client_address() {
     let world = World::new();
     let (address, _running) = listener(&world, "127.0.0.0/8").await;

@@ -60,7 +60,19 @@ pub async fn connect(
     let shown = certificate.map(|RawCertificate { chain, key }| ClientIdentity::new(chain, &key).unwrap());
     let config = config(aws_lc_rs::default_provider(), &[version], shown, &[alpn])?;
     let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
     TlsConnector::from(Arc::new(config)).connect(ServerName::try_from("node").unwrap(), stream).await
+}
+
+/// Reads until the received bytes end with `end`.
+pub async fn read_through(stream: &mut (impl AsyncReadExt + Unpin), end: &str) {
+    let mut received = Vec::new();
+    while !received.ends_with(end.as_bytes()) {
+        match stream.read_u8().await {
+            Ok(byte) => received.push(byte),
+            Err(error) => panic!("{error} before {end:?}, after {:?}", String::from_utf8_lossy(&received)),
+        }
+    }
 }
 
 /// Connects and sends a request. Returns the server's first bytes, or its alert or reset as `Err`.

@@ -1,16 +1,16 @@
 //! Certificate rotation under open connections.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use dstack_emulator::{Host, Measured};
 use dstack_ratls::certificate_source::Issue;
 use dstack_ratls::{CertifiedIdentity, PeerError};
 use tokio_util::sync::CancellationToken;
 
+use crate::clock::until;
 use crate::world::*;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn rotation_drops_nothing_and_new_connections_see_the_new_key() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -49,7 +49,7 @@ async fn rotation_drops_nothing_and_new_connections_see_the_new_key() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_nitro_node_renews_before_its_hour_is_over() {
     let world = Arc::new(World::new());
     let (host, executable) = (Host::nitro("enclave host", &world.roots).unwrap(), Measured::executable(NODE_BINARY));
@@ -76,13 +76,7 @@ async fn a_nitro_node_renews_before_its_hour_is_over() {
     assert!(matches!(error, PeerError::RefusedByPeer { .. } | PeerError::Unreachable { .. }), "an hour old evidence is refused: {error:?}");
     let stop = CancellationToken::new();
     let task = tokio::spawn(Arc::clone(&source).keep_fresh(issue, world.now(), 600 * SECOND, stop.clone()));
-    tokio::time::timeout(10 * SECOND, async {
-        while accepted().await != Ok(405) {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    })
-    .await
-    .unwrap();
+    until("the new certificate is accepted", async || accepted().await == Ok(405)).await;
     stop.cancel();
     task.await.unwrap();
     server.stop().await;

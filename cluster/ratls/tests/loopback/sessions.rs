@@ -15,7 +15,7 @@ fn certificate(world: &World, session: SessionBinding) -> CertifiedIdentity {
     CertifiedIdentity::for_session((world.now())(), 3600 * SECOND, &session, |report_data| world.evidence(&app, report_data)).unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_session_reaches_the_routes_over_both_http_versions() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -38,7 +38,7 @@ async fn a_session_reaches_the_routes_over_both_http_versions() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn sessions_of_other_clusters_and_unknown_beacons_are_refused() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -56,7 +56,7 @@ async fn sessions_of_other_clusters_and_unknown_beacons_are_refused() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_session_is_no_node() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
@@ -68,7 +68,7 @@ async fn a_session_is_no_node() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn bodies_are_capped() {
     let world = World::new();
     let mut limits = dstack_ratls::Limits::default();

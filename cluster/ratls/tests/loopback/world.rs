@@ -1,6 +1,6 @@
 //! Test fixture: software roots, a listening node and its clients.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,7 +21,10 @@ use dstack_ratls::{
 use dstack_secret::Secret;
 use ed25519_dalek::SigningKey;
 use hyper::Method;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+
+use crate::clock::{PATIENCE, StoppedClock, until};
 
 pub const NOW_MS: u64 = 1_790_000_000_000;
 pub const CLUSTER: ClusterId = ClusterId([0xc1; 32]);
@@ -30,10 +33,14 @@ pub const BEACON: [u8; 32] = [0xbe; 32];
 pub const COMPOSE: &[u8] = br#"{"manifest_version":2,"name":"app"}"#;
 pub const NODE_BINARY: &[u8] = b"node binary";
 pub const SECOND: Duration = Duration::from_secs(1);
+/// Nobody listens here, and the kernel hands this port to no other test.
+pub const CLOSED: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
 pub struct World {
     pub roots: SoftwareRoots,
+    /// The wall clock, which is independent of the runtime's.
     clock: Arc<AtomicU64>,
+    _stopped: StoppedClock,
 }
 
 struct OneBeacon;
@@ -51,7 +58,7 @@ impl Beacons for OneBeacon {
 impl World {
     pub fn new() -> Self {
         let roots = SoftwareRoots::from_seed(&Secret::from_fn(|bytes| bytes.fill(1)), Validity::around(NOW_MS / 1000)).unwrap();
-        Self { roots, clock: Arc::new(AtomicU64::new(NOW_MS)) }
+        Self { roots, clock: Arc::new(AtomicU64::new(NOW_MS)), _stopped: StoppedClock::new() }
     }
 
     pub fn now(&self) -> Now {
@@ -101,7 +108,9 @@ impl World {
     }
 
     pub async fn server(&self, seat: u16, limits: Limits) -> Running {
-        self.server_at("127.0.0.1:0".parse().unwrap(), seat, limits, self.source()).await
+        // No other process uses this loopback address, so the port stays free after the server has stopped.
+        let own = Ipv4Addr::from(0x7f80_0000 | std::process::id());
+        self.server_at((own, 0).into(), seat, limits, self.source()).await
     }
 
     pub async fn server_at(&self, address: SocketAddr, seat: u16, limits: Limits, source: Arc<CertificateSource>) -> Running {
@@ -116,6 +125,7 @@ impl World {
         source: Arc<CertificateSource>,
         client_verifier: Arc<dyn PeerVerifier>,
     ) -> Running {
+        let slow_begun = Arc::new(Semaphore::new(0));
         let setup = Setup {
             source: Arc::clone(&source),
             node_verifier: self.peer_verifier(),
@@ -124,13 +134,13 @@ impl World {
             limits,
             verifier_threads: 2,
             hello: hello(seat),
-            node_router: node_router(),
+            node_router: node_router().layer(Extension(Arc::clone(&slow_begun))),
             client_router: client_router(),
         };
         let server = Server::bind(address, setup).await.unwrap();
         let (address, handle, shutdown) = (server.local_address().unwrap(), server.handle(), CancellationToken::new());
         let task = tokio::spawn(server.run(shutdown.clone()));
-        Running { address, handle, source, shutdown, task }
+        Running { address, handle, source, shutdown, task, slow_begun }
     }
 
     pub fn dialer(&self, seat: u16) -> PeerDialer {
@@ -140,7 +150,11 @@ impl World {
             host.evidence(&Measured::executable(NODE_BINARY), &report_data, (self.now())()).map_err(|error| error.to_string())
         };
         let certificate = CertifiedIdentity::for_node((self.now())(), Duration::from_secs(3600), evidence).unwrap();
-        self.dialer_with(hello(seat), CertificateSource::new(certificate), PeerLimits::default())
+        self.dialer_with(
+            hello(seat),
+            CertificateSource::new(certificate),
+            PeerLimits { connect_timeout: PATIENCE, ..PeerLimits::default() },
+        )
     }
 
     pub fn dialer_with(&self, hello: HelloIdentity, source: Arc<CertificateSource>, limits: PeerLimits) -> PeerDialer {
@@ -158,12 +172,23 @@ pub struct Running {
     pub source: Arc<CertificateSource>,
     pub shutdown: CancellationToken,
     pub task: tokio::task::JoinHandle<()>,
+    slow_begun: Arc<Semaphore>,
 }
 
 impl Running {
+    /// Waits until `count` more requests to `/slow` have begun.
+    pub async fn slow_requests(&self, count: u32) {
+        tokio::time::timeout(PATIENCE, self.slow_begun.acquire_many(count)).await.expect("too few requests began").unwrap().forget();
+    }
+
+    /// Waits until the server holds `count` connections.
+    pub async fn holds(&self, count: usize) {
+        until(&format!("the server holds {count} connections"), async || self.handle.connections() == count).await;
+    }
+
     pub async fn stop(self) {
         self.shutdown.cancel();
-        tokio::time::timeout(20 * SECOND, self.task).await.unwrap().unwrap();
+        tokio::time::timeout(PATIENCE, self.task).await.unwrap().unwrap();
     }
 }
 
@@ -179,8 +204,8 @@ fn node_router() -> Router {
     Router::new().route("/whoami", post(node_whoami)).route("/echo", post(echo)).route("/slow", post(slow))
 }
 
-pub fn client_router() -> Router {
-    Router::new().route("/whoami", get(client_whoami)).route("/echo", post(echo)).route("/slow", post(slow))
+fn client_router() -> Router {
+    Router::new().route("/whoami", get(client_whoami)).route("/echo", post(echo))
 }
 
 async fn node_whoami(Extension(peer): Extension<NodePeer>) -> String {
@@ -199,8 +224,10 @@ async fn echo(body: Bytes) -> Bytes {
 }
 
 /// Answers after as many milliseconds as the body says.
-async fn slow(body: String) -> String {
-    tokio::time::sleep(Duration::from_millis(body.parse().unwrap())).await;
+async fn slow(Extension(begun): Extension<Arc<Semaphore>>, body: String) -> String {
+    let pause = tokio::time::sleep(Duration::from_millis(body.parse().unwrap()));
+    begun.add_permits(1);
+    pause.await;
     format!("waited {body}")
 }
 
