@@ -8,10 +8,8 @@ use std::time::{Duration, Instant};
 
 use dstack_fuzz_targets::TARGETS;
 
-/// Time per target. `DSTACK_SMOKE_SECONDS` overrides it.
-const TIME_MAX: Duration = Duration::from_secs(3);
-const MUTATIONS_MAX: u64 = 4_000;
 const BYTES_MAX: usize = 64 << 10;
+/// The seed of the mutations that gate a commit. `DSTACK_TEST_SEED` names another. An input that fails belongs in `fuzz/seeds`.
 const SEED: u64 = 0x5eed;
 
 fn fuzz_folder() -> PathBuf {
@@ -87,22 +85,27 @@ fn mutate(bytes: &mut Vec<u8>, other: &[u8], random: &mut Random) {
     bytes.truncate(BYTES_MAX);
 }
 
-fn smoke(name: &str) {
+/// Runs a target over its seeds and `mutations` of them, or for `DSTACK_SMOKE_SECONDS` if that is set.
+fn smoke(name: &str, mutations: u64) {
+    let random_seed = std::env::var("DSTACK_TEST_SEED").map_or(SEED, |seed| seed.parse().unwrap());
+    println!("DSTACK_TEST_SEED={random_seed}");
     let target = TARGETS.iter().find(|target| target.name == name).unwrap();
     let try_one = |origin: &str, bytes: &[u8]| {
         if std::panic::catch_unwind(|| (target.run)(bytes)).is_err() {
             let kept = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("finding-{name}"));
             std::fs::write(&kept, bytes).unwrap();
-            panic!("target {name} broke on {origin}; input kept: cd fuzz && cargo fuzz run {name} {}", kept.display());
+            panic!(
+                "target {name} broke on {origin}; input kept for fuzz/seeds/{name}: cd fuzz && cargo fuzz run {name} {}",
+                kept.display()
+            );
         }
     };
     let seeds = seeds(name);
     seeds.iter().for_each(|(origin, bytes)| try_one(origin, bytes));
     let longer = std::env::var("DSTACK_SMOKE_SECONDS").ok().map(|seconds| Duration::from_secs(seconds.parse().unwrap()));
-    let (time_max, mutations_max) = longer.map_or((TIME_MAX, MUTATIONS_MAX), |seconds| (seconds, u64::MAX));
-    let (mut random, begun) = (Random(SEED), Instant::now());
+    let (mut random, begun) = (Random(random_seed), Instant::now());
     let mut number = 0;
-    while number < mutations_max && begun.elapsed() < time_max {
+    while longer.map_or(number < mutations, |time| begun.elapsed() < time) {
         number += 1;
         let (origin, seed) = &seeds[random.below(seeds.len())];
         let mut bytes = seed.clone();
@@ -113,8 +116,8 @@ fn smoke(name: &str) {
 }
 
 macro_rules! smoke {
-    ($($name:ident)+) => {
-        $(#[test] fn $name() { smoke(stringify!($name)); })+
+    ($($name:ident: $mutations:literal,)+) => {
+        $(#[test] fn $name() { smoke(stringify!($name), $mutations); })+
 
         #[test]
         fn every_target_is_here_and_in_the_fuzzer() {
@@ -131,4 +134,21 @@ macro_rules! smoke {
     };
 }
 
-smoke! { protocol audit attest attest_raw share_file sign segments store raft ratls device prpc certificates boot chain }
+// Counts, so that every machine tries the same inputs. A slow target has as many as take about three seconds.
+smoke! {
+    protocol: 4_000,
+    audit: 4_000,
+    attest: 4_000,
+    attest_raw: 4_000,
+    share_file: 4_000,
+    sign: 200,
+    segments: 1_300,
+    store: 1_200,
+    raft: 4_000,
+    ratls: 4_000,
+    device: 4_000,
+    prpc: 4_000,
+    certificates: 4_000,
+    boot: 4_000,
+    chain: 4_000,
+}

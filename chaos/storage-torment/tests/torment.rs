@@ -4,51 +4,49 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::process::Command;
-use std::time::{Duration, Instant};
 
-/// Runs a trial and gives its line of figures.
-fn torment(trial: &str, engine: &str, count: u32, seconds_max: u64) -> String {
-    let mut child = Command::new(env!("CARGO_BIN_EXE_storage-torment"))
-        .args([trial, "--engine", engine, "--count", &count.to_string(), "--seed", "2026"])
-        .stdout(std::process::Stdio::piped())
-        .stderr(std::process::Stdio::piped())
-        .spawn()
-        .unwrap();
-    let end = Instant::now() + Duration::from_secs(seconds_max);
-    while child.try_wait().unwrap().is_none() {
-        if Instant::now() > end {
-            child.kill().unwrap();
-            panic!("{trial} on {engine} took more than {seconds_max} s");
-        }
-        std::thread::sleep(Duration::from_millis(20));
+/// The seeds that gate a commit. One that ever failed is added here. `DSTACK_TEST_SEED` names another to run in their place.
+const SEEDS: &[u64] = &[2026];
+
+#[expect(clippy::disallowed_methods, reason = "a test has no configuration")]
+fn seeds() -> Vec<u64> {
+    std::env::var("DSTACK_TEST_SEED").map_or_else(|_| SEEDS.to_vec(), |seed| vec![seed.parse().unwrap()])
+}
+
+/// Runs a trial with each seed, and prints its line of figures.
+fn torment(trial: &str, engine: &str, count: u32) {
+    for seed in seeds() {
+        // Printed first, so that a trial that hangs names its seed too.
+        println!("DSTACK_TEST_SEED={seed}; if it fails, add it to SEEDS in {}", file!());
+        let output = Command::new(env!("CARGO_BIN_EXE_storage-torment"))
+            .args([trial, "--engine", engine, "--count", &count.to_string(), "--seed", &seed.to_string()])
+            .output()
+            .unwrap();
+        let (figures, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        assert!(output.status.success(), "{trial} on {engine}: {figures}{errors}");
+        assert!(figures.starts_with(&format!("{trial} engine={engine}")), "{figures}");
+        println!("{figures}");
     }
-    let output = child.wait_with_output().unwrap();
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    assert!(output.status.success(), "{trial} on {engine}: {}{}", text(&output.stdout), text(&output.stderr));
-    let figures = text(&output.stdout);
-    assert!(figures.starts_with(&format!("{trial} engine={engine}")), "{figures}");
-    println!("{figures}");
-    figures
 }
 
 #[test]
 fn sled_loses_nothing_when_killed() {
-    torment("kill", "sled", 12, 300);
+    torment("kill", "sled", 12);
 }
 
 #[test]
 fn redb_loses_nothing_when_killed() {
-    torment("kill", "redb", 12, 300);
+    torment("kill", "redb", 12);
 }
 
 #[test]
 fn sled_has_a_torn_batch_in_whole_or_not_at_all() {
-    torment("torn", "sled", 20, 300);
+    torment("torn", "sled", 20);
 }
 
 #[test]
 fn redb_has_a_torn_batch_in_whole_or_not_at_all() {
-    torment("torn", "redb", 20, 300);
+    torment("torn", "redb", 20);
 }
 
 #[test]
@@ -63,12 +61,12 @@ fn redb_survives_power_cuts() {
 
 #[test]
 fn redb_refuses_damaged_files_or_gives_authentic_data() {
-    torment("hostile", "redb", 100, 600);
+    torment("hostile", "redb", 100);
 }
 
 #[test]
 fn sled_refuses_damaged_files_or_gives_authentic_data() {
-    torment("hostile", "sled", 100, 600);
+    torment("hostile", "sled", 100);
 }
 
 /// Power cuts need root and a loop device; a machine without them skips, CI does not.
@@ -77,7 +75,7 @@ fn power(engine: &str) {
         println!("skipped: {missing}");
         return;
     }
-    torment("power", engine, 6, 300);
+    torment("power", engine, 6);
 }
 
 fn missing_for_disks() -> Option<String> {

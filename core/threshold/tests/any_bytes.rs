@@ -96,7 +96,7 @@ proptest! {
     ) {
         let key_request = KeyRequest::new(KeyClass::Disk, vec![]).unwrap();
         let batch = Batch::new(&CLUSTER, &AppId([1; 20]), &[key_request]).unwrap();
-        let pk: [u8; 32] = dealt().inst();
+        let pk: [u8; 32] = begun().inst();
         // Any element serves as a public key here; a hash seldom is one.
         let pk = Combiner::new(batch.clone(), Generation(0), &pk).map_or(key(1).public(), |_| pk);
         let mut combiner = Combiner::new(batch, Generation(0), &pk).unwrap();

@@ -300,7 +300,7 @@ fn a_full_reserve_refuses_before_writing() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
     /// Batches of any shape, reopened at any time, cut at any place: what is there is always a prefix that ends with a whole batch.
     #[test]
     fn agrees_with_a_model(batches in prop::collection::vec((1u64..9, any::<bool>()), 1..30), cut in any::<prop::sample::Index>()) {

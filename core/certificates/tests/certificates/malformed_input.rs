@@ -40,7 +40,7 @@ fn no_flipped_bit_passes() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
 
     #[test]
     fn any_bytes_end_in_an_error_or_a_value(bytes in proptest::collection::vec(any::<u8>(), 0..600)) {

@@ -15,7 +15,7 @@ fn survives(name: &str, through: Through, bytes: &[u8]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
     #[test]
     fn values_come_back_as_they_went(stream in vec(any::<u8>(), 0..6000)) {

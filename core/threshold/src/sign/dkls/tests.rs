@@ -558,7 +558,7 @@ fn any_bytes_to_a_machine_are_refused_and_change_nothing() {
     let run = run(0, &indices(&[1, 2]));
     let mut post = cluster.runs(&run);
     let mut setup = setups::<Secp256k1>(2, &indices(&[1, 2]));
-    let mut runner = proptest::test_runner::TestRunner::new(ProptestConfig::with_cases(2000));
+    let mut runner = proptest::test_runner::TestRunner::new(ProptestConfig::with_cases(2000).clone_with_source_file(file!()));
     let machine = std::cell::RefCell::new(post.machines.remove(&NodeIndex(1)).unwrap());
     let other = std::cell::RefCell::new(setup.machines.remove(&NodeIndex(1)).unwrap());
     runner
