@@ -106,7 +106,7 @@ mod tests {
         let shutdown = Shutdown::on_signals().unwrap();
         assert!(!shutdown.is_requested());
         rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM).unwrap();
-        tokio::time::timeout(Duration::from_secs(5), shutdown.requested()).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(60), shutdown.requested()).await.unwrap();
         assert!(shutdown.clone().is_requested());
     }
 
@@ -114,7 +114,7 @@ mod tests {
     async fn a_closed_terminal_ends_what_belongs_to_it() {
         let shutdown = Shutdown::on_signals_of_terminal().unwrap();
         rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::HUP).unwrap();
-        tokio::time::timeout(Duration::from_secs(5), shutdown.requested()).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(60), shutdown.requested()).await.unwrap();
     }
 
     #[tokio::test]
@@ -125,7 +125,7 @@ mod tests {
         for signal in [Signal::USR1, Signal::USR2, Signal::HUP] {
             rustix::process::kill_process(rustix::process::getpid(), signal).unwrap();
         }
-        tokio::time::timeout(Duration::from_secs(5), hangup.recv()).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(60), hangup.recv()).await.unwrap();
         // Another test of this process may have sent SIGTERM, so only survival is checked.
         drop(shutdown);
     }

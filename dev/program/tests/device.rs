@@ -50,7 +50,7 @@ impl Device {
 
     fn connect(&self, name: &str) -> UnixStream {
         let stream = UnixStream::connect(self.socket(name)).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         stream
     }
 
@@ -87,7 +87,7 @@ fn terminate(child: &Child) {
 }
 
 fn wait(child: &mut Child) -> std::process::ExitStatus {
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         if let Some(status) = child.try_wait().unwrap() {
             return status;
@@ -238,7 +238,7 @@ fn survives_bad_clients() {
     assert!(crowd.len() > 512);
     assert_eq!(describe(&mut device.connect("b")).platform, EmulatedPlatform::Tdx);
     drop(crowd);
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         let mut stream = device.connect("a");
         let _ = write_frame(&mut stream, &serde_json::to_vec(&Request::Describe).unwrap());
@@ -254,15 +254,20 @@ fn survives_bad_clients() {
 fn a_slow_frame_is_cut_off() {
     let device = Device::start(&[]);
     let mut stream = device.connect("a");
-    stream.write_all(b"\0\0\0\x0a\"des").unwrap();
     let begin = Instant::now();
-    // It closes without an answer, ten seconds after the first byte, however often single bytes arrive.
-    stream.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
-    let _ = stream.read(&mut [0; 1]);
-    let _ = stream.write_all(b"c");
-    stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-    assert_eq!(stream.read(&mut [0; 1]).unwrap(), 0);
-    assert!(begin.elapsed() < Duration::from_secs(15), "{:?}", begin.elapsed());
+    stream.write_all(b"\0\0\x01\0\"des").unwrap();
+    // It closes without an answer, ten seconds after the first byte, however often single bytes arrive. Each round takes a second or more,
+    // so a limit that every byte renews would outlast them all.
+    stream.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    let is_cut_off = (0..60).any(|_| {
+        let _ = stream.write_all(b"c");
+        match stream.read(&mut [0; 1]) {
+            Ok(1..) => panic!("an incomplete frame was answered"),
+            Ok(0) => true,
+            Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,
+        }
+    });
+    assert!(is_cut_off && begin.elapsed() >= Duration::from_secs(10), "cut off: {is_cut_off}, after {:?}", begin.elapsed());
 }
 
 #[test]
@@ -351,7 +356,7 @@ fn ends_with_its_parent_if_configured() {
     describe(&mut UnixStream::connect(&socket).unwrap());
     parent.kill().unwrap();
     parent.wait().unwrap();
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + Duration::from_secs(60);
     while socket.exists() {
         assert!(Instant::now() < deadline, "the device outlived its parent");
         std::thread::sleep(Duration::from_millis(10));

@@ -114,7 +114,7 @@ fn agrees_with_a_model(kind: EngineKind) {
     ];
     let batches = prop::collection::vec((prop::collection::vec(op, 0..12), prop::bool::weighted(0.1)), 1..12);
     let cases = if kind == EngineKind::Memory { 200 } else { 24 };
-    let mut runner = TestRunner::new(Config { cases, failure_persistence: None, ..Config::default() });
+    let mut runner = TestRunner::new(Config { cases, source_file: Some(file!()), ..Config::default() });
     runner
         .run(&batches, |batches| {
             let bed = Bed::new(kind);
@@ -346,26 +346,26 @@ fn writer_keeps_order_and_shows_what_it_accepted(kind: EngineKind) {
 fn reads_beside_writes_see_whole_batches(kind: EngineKind) {
     let bed = Bed::new(kind);
     let store = Arc::new(bed.store());
+    let (reading, reads_have_begun) = std::sync::mpsc::channel();
     let reader = {
         let store = Arc::clone(&store);
         std::thread::spawn(move || {
-            let mut reads = 0u64;
             while store.last_purged().is_none_or(|purged| purged.index < 1500) {
                 for found in store.read_range(0, u64::MAX, Page::SCAN).unwrap() {
                     assert_eq!(found, entry(found.index, 1, 100 + (found.index % 5 * 2000) as usize));
                 }
-                reads += 1;
+                reading.send(()).unwrap();
             }
-            reads
         })
     };
+    reads_have_begun.recv().unwrap();
     for first in (0..1600).step_by(20) {
         store.append(&(first..first + 20).map(|i| entry(i, 1, 100 + (i % 5 * 2000) as usize)).collect::<Vec<_>>()).unwrap();
         if first >= 60 {
             store.purge_upto(at(first - 45, 1)).unwrap();
         }
     }
-    assert!(reader.join().unwrap() > 0);
+    reader.join().unwrap();
 }
 
 /// Every change by an attacker who has the disk but not the key is reported at start.

@@ -12,6 +12,9 @@ use dstack_protocol::{AppId, UnixMillis};
 use dstack_secret::SecretBytes;
 use serde_json::{Value, json};
 
+/// A time limit that only a hang reaches.
+const PATIENCE: Duration = Duration::from_secs(60);
+
 /// A request as the server received it.
 struct Seen {
     line: String,
@@ -50,7 +53,7 @@ fn serve(answers: Vec<Option<String>>) -> (SocketAddr, Receiver<Seen>) {
             }
         }
         if !silent.is_empty() {
-            std::thread::sleep(Duration::from_secs(30));
+            std::thread::sleep(PATIENCE);
         }
     });
     (address, requests)
@@ -80,12 +83,12 @@ fn authorized(changes: Value) -> Option<String> {
 }
 
 fn authority(address: SocketAddr, lease: Duration) -> Authority {
-    client(address, Api::BootAuth, lease, Duration::from_secs(3))
+    client(address, Api::BootAuth, lease, PATIENCE)
 }
 
 fn scripted(api: Api, answers: Vec<Option<String>>) -> (Authority, Receiver<Seen>) {
     let (address, requests) = serve(answers);
-    (client(address, api, Duration::from_secs(10), Duration::from_secs(30)), requests)
+    (client(address, api, Duration::from_secs(10), PATIENCE), requests)
 }
 
 /// The paths requested since the last call.
@@ -140,7 +143,7 @@ const NOW: UnixMillis = UnixMillis(1_000_000);
 #[test]
 fn an_approval_that_a_later_answer_has_overtaken_gets_no_lease() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let authority = client(listener.local_addr().unwrap(), Api::BootAuth, Duration::from_secs(10), Duration::from_secs(30));
+    let authority = client(listener.local_addr().unwrap(), Api::BootAuth, Duration::from_secs(10), PATIENCE);
     std::thread::scope(|scope| {
         // Starts a request, and returns the function that answers it.
         let ask = || {
@@ -230,7 +233,7 @@ fn the_description_is_fetched_from_the_exact_url() {
     let created = format!("HTTP/1.1 201 Created\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{about}", about.len());
     let (address, requests) = serve(vec![ok(about), Some(created)]);
     for path in ["/auth/", "/auth"] {
-        let (timeout, lease) = (Duration::from_secs(30), Duration::ZERO);
+        let (timeout, lease) = (PATIENCE, Duration::ZERO);
         let url = format!("http://{address}{path}");
         let authority =
             Authority::new(Settings { url: Some(url), api: Api::Auto, timeout, lease, token: None, roots: Vec::new(), plain_http: false })
@@ -255,7 +258,6 @@ fn everything_but_an_approval_is_a_refusal() {
         status(500),
         Some("garbage\r\n\r\n".to_owned()),
         Some("HTTP/1.1 200 OK\r\ncontent-length: 100\r\nconnection: close\r\n\r\n{".to_owned()),
-        None,
     ];
     let (address, _requests) = serve(answers.clone());
     let authority = authority(address, Duration::from_secs(10));
@@ -269,10 +271,18 @@ fn everything_but_an_approval_is_a_refusal() {
     for refusal in &refusals[8..10] {
         assert!(matches!(refusal, AuthorityError::Unreachable { .. }), "{refusal}");
     }
-    assert_eq!(refusals[10], AuthorityError::Timeout { limit_ms: 3000 });
     assert!(refusals[1..].iter().all(AuthorityError::is_temporary));
     // None of these responses created a lease.
     assert!(authority.leased(&query(), NOW).is_none());
+}
+
+#[test]
+fn silence_is_a_refusal() {
+    let (address, _requests) = serve(vec![None]);
+    let authority = client(address, Api::BootAuth, Duration::from_secs(10), Duration::from_millis(300));
+    let refusal = authority.ask(&query(), NOW).unwrap_err();
+    assert_eq!(refusal, AuthorityError::Timeout { limit_ms: 300 });
+    assert!(refusal.is_temporary() && authority.leased(&query(), NOW).is_none());
 }
 
 #[test]

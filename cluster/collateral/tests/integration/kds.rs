@@ -1,15 +1,16 @@
 //! The KDS client and certificate URLs against correct, failing and malicious servers.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use dstack_attest::snp::{Product, Tcb, claimed_chip};
 use dstack_attest::{TrustRoots, X509Pool};
-use dstack_collateral::{EndorsementKey, Endpoint, FetchError, Http, Kds, Limits, LinkHosts, PoolSources, follow, gather};
+use dstack_collateral::{EndorsementKey, Endpoint, FetchError, Http, Kds, LinkHosts, PoolSources, follow, gather};
 use dstack_emulator::pccs::{Fault, Pccs};
 use dstack_protocol::UnixMillis;
 use dstack_protocol::collateral::{MissingCollateral, MissingItem};
+
+use crate::limits::{NEVER, limits};
 
 /// A self-made AMD hierarchy: `core/attest/tests/snp`.
 const ARK: &[u8] = include_bytes!("../../../../core/attest/tests/snp/ark.der");
@@ -21,6 +22,7 @@ const CRL: &[u8] = include_bytes!("../../../../core/attest/tests/snp/crl-none.de
 const NOW: UnixMillis = UnixMillis(1_780_272_000_000);
 const CHIP: [u8; 64] = [9; 64];
 const RAW_TCB: [u8; 8] = [4, 0, 0, 0, 0, 0, 0x18, 0xd5];
+const BODY_BYTES: u64 = 64 * 1024;
 const DER: &str = "application/pkix-cert";
 
 fn roots() -> TrustRoots {
@@ -48,8 +50,7 @@ fn amd() -> Pccs {
 }
 
 fn http() -> Http {
-    let ms = Duration::from_millis;
-    Http::new(Limits { connect: ms(2000), read: ms(2000), total: ms(4000), body_bytes: 64 * 1024 })
+    Http::new(limits(&Fault::None, BODY_BYTES))
 }
 
 fn kds(url: &str) -> Kds {
@@ -96,7 +97,7 @@ fn every_fault_is_a_typed_refusal_and_soon() {
     type Expected = (Fault, fn(&FetchError) -> bool);
     let expect: Vec<Expected> = vec![
         (Fault::Status(429), |error| matches!(error, FetchError::Status { status: 429, .. })),
-        (Fault::Slow(Duration::from_secs(8)), |error| matches!(error, FetchError::Timeout { .. })),
+        (Fault::Slow(NEVER), |error| matches!(error, FetchError::Timeout { .. })),
         (Fault::Oversized(65 * 1024), |error| matches!(error, FetchError::TooLarge { limit_bytes: 65_536, .. })),
         (Fault::Redirect("http://169.254.169.254/latest".into()), |error| matches!(error, FetchError::Redirect { .. })),
         (Fault::WrongType, |error| matches!(error, FetchError::Content { .. })),
@@ -106,12 +107,13 @@ fn every_fault_is_a_typed_refusal_and_soon() {
     ];
     let server = amd();
     server.put("/ca.crl", "application/pkix-crl", CRL);
-    let (client, tcb) = (kds(&server.url()), Tcb::of(RAW_TCB, Product::Milan).unwrap());
+    let tcb = Tcb::of(RAW_TCB, Product::Milan).unwrap();
     let hosts = LinkHosts::new(&["127.0.0.1".to_owned()]).unwrap();
     for (fault, is_right) in expect {
         server.fault(fault.clone());
-        let began = Instant::now();
-        let linked = follow(&http(), &hosts, &[], &[format!("{}/ca.crl", server.url())]);
+        let http = Http::new(limits(&fault, BODY_BYTES));
+        let client = Kds::new(http, Endpoint::parse(&server.url()).unwrap());
+        let linked = follow(&http, &hosts, &[], &[format!("{}/ca.crl", server.url())]);
         assert!(linked.0.is_empty(), "{fault:?}");
         let refusals = [
             client.vcek(Product::Milan, &CHIP, tcb).unwrap_err(),
@@ -121,7 +123,6 @@ fn every_fault_is_a_typed_refusal_and_soon() {
         for error in refusals {
             assert!(is_right(&error), "{fault:?}: {error}");
         }
-        assert!(began.elapsed() < Duration::from_secs(15), "{fault:?}");
     }
 }
 

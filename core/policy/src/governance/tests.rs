@@ -388,10 +388,10 @@ fn m12_what_no_operator_signed_copies_nothing_of_the_state() {
         stops: false,
         format: Format::FIRST,
     };
-    // The least of many tries is what the work takes; a copy of all rows takes a hundred times as long.
+    // The least processor time of many tries is what the work takes; a copy of all rows takes a hundred times as long.
     let least = |work: &dyn Fn()| {
         let times = (0..50).map(|_| {
-            let began = std::time::Instant::now();
+            let began = cpu_time::ThreadTime::now();
             work();
             began.elapsed()
         });

@@ -1,22 +1,11 @@
-//! Fixtures of the integration tests: stores, entries and seeded randomness.
-
-use std::path::Path;
+//! Fixtures of the integration tests: the record key, entries and seeded randomness.
 
 use dstack_secret::Secret;
-use dstack_storage::{EngineKind, LogEntry, LogPosition, LogStore, RecordKey, StoreConfig};
+use dstack_storage::{LogEntry, LogPosition, RecordKey};
 
 /// The record key of all tests.
 pub(crate) fn key() -> RecordKey {
     RecordKey::new(Secret::from_fn(|bytes| bytes.fill(0x42)))
-}
-
-/// Configuration with a small cache and no reserve.
-pub(crate) fn config(engine: EngineKind, dir: &Path) -> StoreConfig {
-    StoreConfig { reserve_bytes: 0, cache_bytes: 8 << 20, ..StoreConfig::new(engine, dir) }
-}
-
-pub(crate) fn open(engine: EngineKind, dir: &Path) -> LogStore {
-    LogStore::open(&config(engine, dir), &key()).unwrap()
 }
 
 /// An entry whose bytes follow from its position, so that any reader can check it.

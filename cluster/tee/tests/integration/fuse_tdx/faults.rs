@@ -56,13 +56,11 @@ fn interruptions_and_a_busy_host_are_waited_out_but_not_for_ever() {
     assert_eq!(tsm.quote(&[2; 64]).unwrap()[568..632], [2; 64]);
     assert_eq!(td.mounted.pending_faults(), 0);
 
-    let begun = Instant::now();
     for _ in 0..9 {
         td.mounted.inject(Fault::Outblob(EBUSY));
     }
     let busy = tsm.quote(&[2; 64]).unwrap_err();
-    assert!(matches!(busy, TsmError::Busy { waited_ms } if waited_ms > 1000), "{busy}");
-    assert!(begun.elapsed() < Duration::from_secs(30));
+    assert!(matches!(busy, TsmError::Busy { waited_ms } if (1001..30_000).contains(&waited_ms)), "{busy}");
     for _ in 0..33 {
         td.mounted.inject(Fault::Outblob(EINTR));
     }
