@@ -415,7 +415,7 @@ pub enum AttestError {
         /// Least number allowed.
         least: u32,
     },
-    /// `dcap-qvl` refused an SGX quote, or a cross-check disagreed with the TDX verifier. The latter is a bug in one of them.
+    /// A cross-check of test vectors disagreed with the TDX verifier, which is a bug in one of them.
     #[error("second verifier refused: {detail}")]
     SecondVerifier {
         /// Human-readable cause.

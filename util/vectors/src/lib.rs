@@ -12,6 +12,8 @@ mod files;
 mod identity;
 mod manifest;
 mod platforms;
+#[cfg(feature = "dcap-qvl")]
+mod second_verifier;
 mod vtpm;
 
 use std::{collections::BTreeMap, path::Path};
@@ -19,6 +21,8 @@ use std::{collections::BTreeMap, path::Path};
 pub use error::ManifestError;
 pub use manifest::MANIFEST_BYTES_MAX;
 pub use platforms::pcrs;
+#[cfg(feature = "dcap-qvl")]
+pub use second_verifier::{cross_check, cross_check_enclave};
 
 use self::files::{FileError, FileRef, Folder};
 use self::manifest::{Expect, Kind, Level, Manifest, Outcome, Vector, load};

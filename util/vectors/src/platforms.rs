@@ -54,11 +54,12 @@ fn run_td(vector: &Vector, contents: &Contents<'_>) -> Result<Observed, String> 
     Ok(Observed { result, tcb: Some(verified.tcb().clone()), difference })
 }
 
-/// Verifies a quote without caches, with checked collateral, with a cached PCK chain and with `dcap-qvl`. All results must agree.
+/// Verifies a quote without caches, with checked collateral, with a cached PCK chain and, if linked, with `dcap-qvl`. All results must agree.
 fn verify_by_all_paths(quote: &[u8], collateral: TdxCollateral, now_ms: u64, roots: &TrustRoots) -> Result<tdx::VerifiedTd, AttestError> {
     let fresh = tdx::verify_quote(quote, &collateral, now_ms, roots);
+    #[cfg(feature = "dcap-qvl")]
     if let Ok(verified) = &fresh {
-        tdx::cross_check(quote, &collateral, now_ms, roots, verified)?;
+        crate::cross_check(quote, &collateral, now_ms, roots, verified)?;
     }
     if tdx::verify_quote_cached(quote, &collateral, now_ms, roots).is_some_and(|remembered| remembered != fresh) {
         return Err(AttestError::SecondVerifier { detail: "a remembered chain leads to another verdict".to_owned() });

@@ -4,9 +4,7 @@
 //!
 //! Source: Intel TDX Module ABI specification, ATTRIBUTES table; the policy of the vectors' README.
 
-use dcap_qvl::TcbInfo;
-
-use super::quote::TdBody;
+use super::{documents::TcbInfo, quote::TdBody};
 use crate::AttestError;
 
 const DEBUG: u64 = 1;
@@ -61,7 +59,7 @@ pub(crate) fn check_module(body: &TdBody, tcb_info: &TcbInfo) -> Result<(), Atte
     if body.mr_signer_seam != [0; 48] {
         return Err(AttestError::Measurement { register: "mr_signer_seam" });
     }
-    let identity = tcb_info.tdx_module_identity(&body.tee_tcb_svn).map_err(|_| AttestError::NoTcbLevel { part: "tdx module identity" })?;
+    let identity = tcb_info.tdx_module_identity(&body.tee_tcb_svn)?;
     let base = tcb_info.tdx_module.as_ref().ok_or(AttestError::Malformed { part: "tcb info", why: "no tdx module" })?;
     let (signer, attributes, mask) = match identity {
         Some(identity) => (&identity.mrsigner, &identity.attributes, &identity.attributes_mask),

@@ -11,7 +11,7 @@ use x509_parser::prelude::X509Certificate;
 
 use super::{
     chain::{self, PCK_CRL, PCK_CRL_CHAIN, RevocationList, VerifiedCertificate, parse_all},
-    signed_json::{VerifiedQeIdentity, VerifiedTcbInfo},
+    signed_json::{Tee, VerifiedQeIdentity, VerifiedTcbInfo},
 };
 use crate::{
     AttestError, Root, TdxCollateral, TrustRoots, pem,
@@ -108,8 +108,8 @@ pub fn check_collateral(
     root_crl.check(&anchor, PCK_CRL_CHAIN)?;
     root_crl.check(pck_ca, PCK_CRL_CHAIN)?;
     RevocationList::verify(&collateral.pck_crl, pck_ca, PCK_CRL, &mut validity)?;
-    VerifiedTcbInfo::verify(collateral, &anchor, &root_crl, &mut validity)?.check_fmspc(fmspc)?;
-    VerifiedQeIdentity::verify(collateral, &anchor, &root_crl, &mut validity)?.check_kind()?;
+    VerifiedTcbInfo::verify(collateral, &anchor, &root_crl, &mut validity)?.check_fmspc(Tee::Tdx, fmspc)?;
+    VerifiedQeIdentity::verify(collateral, &anchor, &root_crl, &mut validity)?.check_kind(Tee::Tdx)?;
     Ok(CollateralDates {
         oldest_issue: UnixMillis(validity.oldest_issue_ms()),
         renewed_issue: UnixMillis(validity.renewed_issue_ms()),

@@ -6,11 +6,14 @@
 
 use std::collections::BTreeSet;
 
-use dcap_qvl::{QeIdentity, TcbInfo};
 use dstack_protocol::UnixMillis;
 use x509_parser::prelude::{CertificateRevocationList, FromDer};
 
-use super::{chain::PCK_CRL, rfc3339::ms_of_rfc3339};
+use super::{
+    chain::PCK_CRL,
+    documents::{QeIdentity, TcbInfo},
+    rfc3339::ms_of_rfc3339,
+};
 use crate::{
     AttestError, TdxCollateral,
     validity::{ROOT_CRL, ms_of},

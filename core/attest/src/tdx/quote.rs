@@ -10,7 +10,7 @@ use crate::{AttestError, reader::Reader};
 /// Largest quote accepted, in bytes. Quotes on GCP have 8000 bytes, mostly the certificate chain.
 pub const QUOTE_BYTES_MAX: usize = 64 * 1024;
 
-const HEADER_BYTES: usize = 48;
+pub(super) const HEADER_BYTES: usize = 48;
 const TEE_TYPE_TDX: u32 = 0x81;
 const KEY_TYPE_ECDSA_P256: u16 = 2;
 const CERTIFICATION_TYPE_PCK_CHAIN: u16 = 5;
@@ -171,7 +171,13 @@ impl<'a> SignatureData<'a> {
         let outer_size = data.u32()? as usize;
         let mut outer = Reader::new(data.claimed(outer_size, "outer certification data")?, "outer certification data");
         finished(data, "quote signature data", size)?;
+        let parts = Self::parse_certification(signature, attestation_key, &mut outer)?;
+        finished(&outer, "outer certification data", outer_size)?;
+        Ok(parts)
+    }
 
+    /// Reads the QE report and what follows it, which SGX and TDX quotes have in common.
+    pub(super) fn parse_certification(signature: [u8; 64], attestation_key: [u8; 64], outer: &mut Reader<'a>) -> Result<Self, AttestError> {
         let qe_report_bytes = outer.take(384)?;
         let qe_report = parse_qe_report(&mut Reader::new(qe_report_bytes, "qe report"))?;
         let qe_report_signature = outer.array()?;
@@ -187,8 +193,6 @@ impl<'a> SignatureData<'a> {
         }
         let chain_size = outer.u32()? as usize;
         let pck_chain_pem = outer.claimed(chain_size, "certification data")?;
-        finished(&outer, "outer certification data", outer_size)?;
-
         Ok(Self { signature, attestation_key, qe_report_bytes, qe_report, qe_report_signature, qe_authentication, pck_chain_pem })
     }
 }
@@ -214,6 +218,12 @@ fn parse_header(header: &mut Reader<'_>) -> Result<u16, AttestError> {
     if version == 3 {
         return Err(AttestError::UnsupportedVersion { part: "td quote", got: 3 });
     }
+    check_signer(key_type, header)?;
+    Ok(version)
+}
+
+/// Checks the type of the attestation key, and the QE vendor in the `header` after the TEE type.
+pub(super) fn check_signer(key_type: u16, header: &mut Reader<'_>) -> Result<(), AttestError> {
     if key_type != KEY_TYPE_ECDSA_P256 {
         return Err(AttestError::Algorithm { part: "attestation key", got: key_type.to_string() });
     }
@@ -222,7 +232,7 @@ fn parse_header(header: &mut Reader<'_>) -> Result<u16, AttestError> {
     if header.array()? != QE_VENDOR_INTEL {
         return Err(AttestError::Malformed { part: "quote header", why: "unknown qe vendor id" });
     }
-    Ok(version)
+    Ok(())
 }
 
 fn parse_v5_descriptor(reader: &mut Reader<'_>) -> Result<(u16, usize), AttestError> {

@@ -6,11 +6,11 @@
 //! Source: Intel PCS API v4, "Get TDX TCB info" and "Get TD QE identity".
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED, UnparsedPublicKey};
-use dcap_qvl::{QeIdentity, TcbInfo};
 use x509_parser::prelude::X509Certificate;
 
 use super::{
     chain::{self, RevocationList, parse_all},
+    documents::{QeIdentity, TcbInfo},
     pck::PckPlatform,
     quote::QeReport,
     rfc3339::ms_of_rfc3339,
@@ -23,7 +23,14 @@ const TCB_INFO_CHAIN: &str = "tcb info issuer chain";
 const QE_IDENTITY: &str = "qe identity";
 const QE_IDENTITY_CHAIN: &str = "qe identity issuer chain";
 
-const SGX_ATTRIBUTE_DEBUG: u8 = 0x02;
+pub(super) const SGX_ATTRIBUTE_DEBUG: u8 = 0x02;
+
+/// The TEE that a quote is from. Each has its own TCB info and its own quoting enclave.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Tee {
+    Sgx,
+    Tdx,
+}
 
 /// TCB info whose signature and dates were checked. Its levels are in the order in which they are tried.
 #[derive(Debug, Clone)]
@@ -54,20 +61,24 @@ impl VerifiedTcbInfo {
         &self.0
     }
 
-    /// Requires TCB info for TDX and for the platform of the PCK certificate.
-    pub(crate) fn check_platform(&self, pck: &PckPlatform) -> Result<(), AttestError> {
-        self.check_fmspc(&pck.fmspc)?;
+    /// Requires TCB info for `tee` and for the platform of the PCK certificate.
+    pub(crate) fn check_platform(&self, tee: Tee, pck: &PckPlatform) -> Result<(), AttestError> {
+        self.check_fmspc(tee, &pck.fmspc)?;
         match hex::decode(&self.0.pce_id).ok().as_deref() == Some(&pck.pce_id[..]) {
             true => Ok(()),
             false => Err(AttestError::CollateralMismatch { part: TCB_INFO, why: "of another pce id" }),
         }
     }
 
-    /// Requires TCB info for TDX and for `fmspc`.
-    pub(crate) fn check_fmspc(&self, fmspc: &[u8; 6]) -> Result<(), AttestError> {
+    /// Requires TCB info for `tee` and for `fmspc`.
+    pub(crate) fn check_fmspc(&self, tee: Tee, fmspc: &[u8; 6]) -> Result<(), AttestError> {
         let mismatch = |why| AttestError::CollateralMismatch { part: TCB_INFO, why };
-        if self.0.id != "TDX" || self.0.version < 3 || self.0.tcb_type != 0 {
-            return Err(mismatch("not of TDX, version 3, tcb type 0"));
+        let (id, version_min, why) = match tee {
+            Tee::Sgx => ("SGX", 2, "not of SGX, version 2 or later, tcb type 0"),
+            Tee::Tdx => ("TDX", 3, "not of TDX, version 3, tcb type 0"),
+        };
+        if self.0.id != id || self.0.version < version_min || self.0.tcb_type != 0 {
+            return Err(mismatch(why));
         }
         match hex::decode(&self.0.fmspc).ok().as_deref() == Some(&fmspc[..]) {
             true => Ok(()),
@@ -104,19 +115,23 @@ impl VerifiedQeIdentity {
         &self.0
     }
 
-    /// Requires the identity of the TD quoting enclave.
-    pub(crate) fn check_kind(&self) -> Result<(), AttestError> {
-        match self.0.id == "TD_QE" && matches!(self.0.version, 2 | 3) {
+    /// Requires the identity of the quoting enclave of `tee`.
+    pub(crate) fn check_kind(&self, tee: Tee) -> Result<(), AttestError> {
+        let (id, versions, why) = match tee {
+            Tee::Sgx => ("QE", 2..=2, "not of the sgx quoting enclave, version 2"),
+            Tee::Tdx => ("TD_QE", 2..=3, "not of the td quoting enclave, version 2 or 3"),
+        };
+        match self.0.id == id && versions.contains(&self.0.version) {
             true => Ok(()),
-            false => Err(AttestError::CollateralMismatch { part: QE_IDENTITY, why: "not of the td quoting enclave, version 2 or 3" }),
+            false => Err(AttestError::CollateralMismatch { part: QE_IDENTITY, why }),
         }
     }
 
     /// Requires that the verified `report` matches this identity.
-    pub(crate) fn check_enclave(&self, report: &QeReport) -> Result<(), AttestError> {
+    pub(crate) fn check_enclave(&self, tee: Tee, report: &QeReport) -> Result<(), AttestError> {
         let mismatch = |why| AttestError::CollateralMismatch { part: QE_IDENTITY, why };
         let identity = &self.0;
-        self.check_kind()?;
+        self.check_kind(tee)?;
         let [flags, ..] = report.attributes;
         if flags & SGX_ATTRIBUTE_DEBUG != 0 {
             return Err(AttestError::QeDebug);
@@ -191,7 +206,7 @@ mod tests {
         let refused = |change: fn(&mut QeReport)| {
             let mut report = report();
             change(&mut report);
-            identity().check_enclave(&report)
+            identity().check_enclave(Tee::Tdx, &report)
         };
         assert_eq!(refused(|_| {}), Ok(()));
         // Bits outside the mask may differ.
@@ -204,6 +219,6 @@ mod tests {
         assert_eq!(refused(|report| report.attributes[0] = 0x31), mismatch("other attributes"));
         let mut sgx = identity();
         sgx.0.id = "QE".to_owned();
-        assert!(matches!(sgx.check_enclave(&report()), Err(AttestError::CollateralMismatch { .. })));
+        assert!(matches!(sgx.check_enclave(Tee::Tdx, &report()), Err(AttestError::CollateralMismatch { .. })));
     }
 }

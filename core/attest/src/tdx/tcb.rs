@@ -6,10 +6,10 @@
 
 use std::cmp::Reverse;
 
-use dcap_qvl::{QeIdentity, TcbInfo, TcbLevel, TcbStatus as Status};
 use dstack_protocol::{TcbStatus, UnixMillis};
 
 use super::{
+    documents::{QeIdentity, Status, TcbInfo},
     pck::PckPlatform,
     quote::{QeReport, TdBody},
     rfc3339::ms_of_rfc3339,
@@ -132,17 +132,25 @@ impl TcbVerdict {
 
 /// Sorts the levels as Intel's library tries them: highest first, regardless of their order in the document.
 pub(super) fn highest_first(tcb_info: &mut TcbInfo) {
-    let key = |level: &TcbLevel| (level.tcb.sgx_components.clone(), level.tcb.pce_svn, level.tcb.tdx_components.clone());
-    tcb_info.tcb_levels.sort_by_cached_key(|level| Reverse(key(level)));
+    tcb_info.tcb_levels.sort_by_cached_key(|level| Reverse(level.tcb.clone()));
 }
 
-fn platform_level(tcb_info: &TcbInfo, pck: &PckPlatform, tee_tcb_svn: &[u8; 16]) -> Result<LevelMatch, AttestError> {
+/// The verdict on an SGX platform and its quoting enclave together.
+pub(super) fn enclave_verdict(
+    tcb_info: &TcbInfo,
+    qe_identity: &QeIdentity,
+    pck: &PckPlatform,
+    qe_report: &QeReport,
+) -> Result<LevelVerdict, AttestError> {
+    let platform = first_level_met(tcb_info, pck, None)?.verdict;
+    let qe = qe_level(qe_identity, qe_report.isv_svn)?.verdict;
+    Ok(LevelVerdict { status: converge(platform.status, qe.status), advisory_ids: union(platform.advisory_ids, &qe.advisory_ids) })
+}
+
+fn first_level_met(tcb_info: &TcbInfo, pck: &PckPlatform, tee_tcb_svn: Option<&[u8; 16]>) -> Result<LevelMatch, AttestError> {
     let mut found = None;
     for level in &tcb_info.tcb_levels {
-        let shortfalls = level
-            .shortfalls(&pck.tcb_components, pck.pce_svn, Some(tee_tcb_svn))
-            .map_err(|_| AttestError::Field { field: "tcb level", why: "not of sixteen components" })?;
-        if shortfalls.is_empty() {
+        if level.tcb.is_met_by(pck, tee_tcb_svn)? {
             found = Some(level);
             break;
         }
@@ -153,7 +161,12 @@ fn platform_level(tcb_info: &TcbInfo, pck: &PckPlatform, tee_tcb_svn: &[u8; 16])
         status => LevelVerdict { status: protocol_status(status), advisory_ids: level.advisory_ids.clone() },
     };
     let dates = tcb_info.tcb_levels.iter().map(|level| &level.tcb_date);
-    let found = LevelMatch::dated(platform, &level.tcb_date, level.tcb_status, dates)?;
+    LevelMatch::dated(platform, &level.tcb_date, level.tcb_status, dates)
+}
+
+/// The level of a TDX platform together with its module.
+fn platform_level(tcb_info: &TcbInfo, pck: &PckPlatform, tee_tcb_svn: &[u8; 16]) -> Result<LevelMatch, AttestError> {
+    let found = first_level_met(tcb_info, pck, Some(tee_tcb_svn))?;
     let Some(module) = module_level(tcb_info, tee_tcb_svn)? else {
         return Ok(found);
     };
@@ -165,10 +178,11 @@ fn platform_level(tcb_info: &TcbInfo, pck: &PckPlatform, tee_tcb_svn: &[u8; 16])
 /// The level of the TDX module's own identity; module version 0 (the first modules) has none.
 fn module_level(tcb_info: &TcbInfo, tee_tcb_svn: &[u8; 16]) -> Result<Option<LevelMatch>, AttestError> {
     let none = || AttestError::NoTcbLevel { part: "tdx module identity" };
-    let Some(identity) = tcb_info.tdx_module_identity(tee_tcb_svn).map_err(|_| none())? else {
+    let Some(identity) = tcb_info.tdx_module_identity(tee_tcb_svn)? else {
         return Ok(None);
     };
-    let level = identity.tcb_levels.iter().find(|level| level.shortfall(tee_tcb_svn).is_none()).ok_or_else(none)?;
+    let [module_svn, ..] = *tee_tcb_svn;
+    let level = identity.tcb_levels.iter().find(|level| level.tcb.isvsvn <= module_svn).ok_or_else(none)?;
     match level.tcb_status {
         Status::UpToDate | Status::OutOfDate | Status::Revoked => {
             let verdict = LevelVerdict { status: protocol_status(level.tcb_status), advisory_ids: level.advisory_ids.clone() };
@@ -226,7 +240,7 @@ const fn relaunch(launch: TcbStatus, current: TcbStatus) -> TcbStatus {
 }
 
 /// Our name of a status. The two relaunch statuses count as what the TD was launched under: out of date.
-pub(super) const fn protocol_status(status: Status) -> TcbStatus {
+const fn protocol_status(status: Status) -> TcbStatus {
     match status {
         Status::UpToDate => TcbStatus::UpToDate,
         Status::OutOfDateConfigurationNeeded | Status::TDRelaunchAdvisedConfigurationNeeded => TcbStatus::OutOfDateConfigurationNeeded,
@@ -241,6 +255,7 @@ pub(super) const fn protocol_status(status: Status) -> TcbStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tdx::documents::TcbLevel;
 
     /// TCB info with two levels, one of them for PCE 13, and module identities of versions 1 and 3.
     fn tcb_info() -> TcbInfo {

@@ -17,8 +17,8 @@ use super::{
     checks,
     pck::PckPlatform,
     pck_cache::{CachedPckChain, PckChainCache},
-    quote::{Quote, TdBody},
-    signed_json::{VerifiedQeIdentity, VerifiedTcbInfo},
+    quote::{Quote, SignatureData, TdBody},
+    signed_json::{Tee, VerifiedQeIdentity, VerifiedTcbInfo},
     tcb::TcbVerdict,
 };
 use crate::{
@@ -117,6 +117,15 @@ pub fn claimed_certificate(quote: &Quote<'_>) -> Result<ClaimedCertificate, Atte
     let leaf = chain::certificate(leaf, PCK_CHAIN)?;
     let issuer = leaf.issuer().iter_common_name().next().and_then(|name| name.as_str().ok()).unwrap_or_default().to_owned();
     Ok(ClaimedCertificate { platform: PckPlatform::of(&leaf, PCK_CHAIN)?, issuer, validity_ms: validity::validity_ms(&leaf)? })
+}
+
+/// The root among `roots` that the PCK chain of a quote names. The chain is not verified.
+///
+/// # Errors
+/// Classes `parse.*` and `chain.*`.
+pub fn claimed_root<'r>(quote: &Quote<'_>, roots: &'r TrustRoots) -> Result<&'r Root, AttestError> {
+    let ders = pem::certificates(quote.parts.pck_chain_pem, PCK_CHAIN)?;
+    chain::root_of(&parse_all(&ders, PCK_CHAIN)?, roots, PCK_CHAIN)
 }
 
 /// Verifies a TDX quote against collateral at a given time.
@@ -314,13 +323,13 @@ fn verify_body(
     root: &Root,
     trace: &Trace,
 ) -> Result<VerifiedTd, AttestError> {
-    let statement_id = verify_signatures(&quote, pck.key, trace)?;
+    let statement_id = verify_signatures(quote.signed, &quote.parts, pck.key, trace)?;
 
     trace.enter(&checks::PLATFORM);
     let pck = pck.platform?;
-    tcb_info.check_platform(&pck)?;
+    tcb_info.check_platform(Tee::Tdx, &pck)?;
     trace.enter(&checks::QUOTING_ENCLAVE);
-    qe_identity.check_enclave(&quote.parts.qe_report)?;
+    qe_identity.check_enclave(Tee::Tdx, &quote.parts.qe_report)?;
     trace.enter(&checks::TCB_LEVEL);
     let tcb = TcbVerdict::select(tcb_info.parsed(), qe_identity.parsed(), &pck, &quote.body, &quote.parts.qe_report)?;
     trace.enter(&checks::TD_ATTRIBUTES);
@@ -361,24 +370,29 @@ fn part<'p, T>(
 }
 
 /// Verifies that the PCK signs the QE report, which binds the attestation key, which signs header and body. Returns the statement id.
-fn verify_signatures(quote: &Quote<'_>, pck_key: Result<&[u8], AttestError>, trace: &Trace) -> Result<[u8; 32], AttestError> {
+pub(super) fn verify_signatures(
+    signed: &[u8],
+    parts: &SignatureData<'_>,
+    pck_key: Result<&[u8], AttestError>,
+    trace: &Trace,
+) -> Result<[u8; 32], AttestError> {
     trace.enter(&checks::QE_REPORT_SIGNATURE);
     UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, pck_key?)
-        .verify(quote.parts.qe_report_bytes, &quote.parts.qe_report_signature)
+        .verify(parts.qe_report_bytes, &parts.qe_report_signature)
         .map_err(|_| AttestError::QeReportSignature)?;
 
     trace.enter(&checks::ATTESTATION_KEY);
-    let bound = digest(&SHA256, &[&quote.parts.attestation_key, quote.parts.qe_authentication].concat());
-    let (hash, filler) = quote.parts.qe_report.report_data.split_at(32);
+    let bound = digest(&SHA256, &[&parts.attestation_key, parts.qe_authentication].concat());
+    let (hash, filler) = parts.qe_report.report_data.split_at(32);
     if hash != bound.as_ref() || filler != [0; 32] {
         return Err(AttestError::QeReportBinding);
     }
 
     trace.enter(&checks::BODY_SIGNATURE);
-    let attestation_key = [&[0x04], &quote.parts.attestation_key[..]].concat();
+    let attestation_key = [&[0x04], &parts.attestation_key[..]].concat();
     UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, &attestation_key)
-        .verify(quote.signed, &quote.parts.signature)
+        .verify(signed, &parts.signature)
         .map_err(|_| AttestError::BodySignature)?;
-    let (r, _) = quote.parts.signature.split_first_chunk::<32>().ok_or(AttestError::BodySignature)?;
-    Ok(binding::statement_id(Statement::TdxQuote(quote.signed, r)))
+    let (r, _) = parts.signature.split_first_chunk::<32>().ok_or(AttestError::BodySignature)?;
+    Ok(binding::statement_id(Statement::TdxQuote(signed, r)))
 }

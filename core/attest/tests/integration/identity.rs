@@ -207,7 +207,7 @@ fn no_changed_byte_proves_another_guest() {
                 && got.tcb_status() == good.tcb_status()
         }
     };
-    let mut runner = TestRunner::new(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() });
+    let mut runner = TestRunner::new(ProptestConfig { cases: 400, source_file: Some(file!()), ..ProptestConfig::default() });
     let change = (0..evidence.len(), 1u8..=255);
     let changed = runner.run(&change, |(at, mask)| {
         let mut bytes = evidence.clone();
@@ -240,7 +240,7 @@ fn checked_collateral_and_the_second_implementation_agree_on_changed_bytes() {
         collateral.tcb_info_issuer_chain.len(),
         collateral.pck_crl_issuer_chain.len(),
     ];
-    let mut runner = TestRunner::new(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() });
+    let mut runner = TestRunner::new(ProptestConfig { cases: 300, source_file: Some(file!()), ..ProptestConfig::default() });
     let outcome = runner.run(&(0..16usize, any::<prop::sample::Index>(), 1u8..128, -40i64..40), |(part, at, mask, days)| {
         let (mut quote, mut changed) = (guest.quote.clone(), collateral.clone());
         let flip = |bytes: &mut [u8], at: usize| bytes[at] ^= mask;
@@ -269,7 +269,7 @@ fn checked_collateral_and_the_second_implementation_agree_on_changed_bytes() {
             prop_assert_eq!(&cached, &fresh);
         }
         if let Ok(verified) = &fresh {
-            prop_assert_eq!(tdx::cross_check(&quote, &changed, now_ms, &roots, verified), Ok(()));
+            prop_assert_eq!(dstack_vectors::cross_check(&quote, &changed, now_ms, &roots, verified), Ok(()));
         }
         Ok(())
     });
@@ -325,7 +325,7 @@ fn no_changed_byte_of_the_collateral_proves_another_status() {
     let guest = guests.first().unwrap();
     let good = guest.legacy().unwrap();
     let json = guest.bundle.bytes().to_vec();
-    let mut runner = TestRunner::new(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() });
+    let mut runner = TestRunner::new(ProptestConfig { cases: 400, source_file: Some(file!()), ..ProptestConfig::default() });
     let changed = runner.run(&(0..json.len(), 1u8..=255), |(at, mask)| {
         let mut bytes = json.clone();
         bytes[at] ^= mask;

@@ -8,6 +8,7 @@ mod identity;
 mod nitro_forged;
 mod nitro_vectors;
 mod pool;
+mod sgx_vectors;
 mod snp_forged;
 mod snp_vectors;
 mod vectors;

@@ -235,3 +235,39 @@ fn an_sgx_quote_is_verified_with_sgx_collateral() {
     let strangers = dstack_attest::TrustRoots::production();
     assert!(dstack_attest::tdx::verify_enclave(&quote, &collateral, now_ms, &strangers).is_err(), "a software root nobody named");
 }
+
+/// Both verifiers give the same status for each platform and collateral, or both refuse.
+#[test]
+fn sgx_verdicts_equal_those_of_the_second_verifier() {
+    use dstack_attest::AttestError;
+    use dstack_protocol::TcbStatus;
+
+    let roots = roots(7);
+    let trusted = dstack_attest::TrustRoots::none().with_software_root(roots.tdx_root_der()).unwrap();
+    let verdict = |enclave: &QuotingEnclave, part: &Collateral, now_s: u64| {
+        let quote = enclave.sgx_quote(&[0xee; 32], &[7; 64]);
+        let parsed = dstack_attest::TdxCollateral::parse(part.json().to_string().as_bytes()).unwrap();
+        let ours = dstack_attest::tdx::verify_enclave(&quote, &parsed, now_s * 1000, &trusted);
+        let theirs = verify_at(&roots, &quote, part, now_s).map(|report| (report.status, report.advisory_ids));
+        assert_eq!(ours.as_ref().ok().map(|ours| (ours.status().name().to_owned(), ours.advisory_ids().to_vec())), theirs.ok());
+        ours.map(|ours| ours.status())
+    };
+    let part = roots.sgx_collateral().unwrap();
+    let of_platform = |change: fn(PlatformSpec) -> PlatformSpec| verdict(&enclave(&roots, change), &part, NOW_S);
+    assert_eq!(of_platform(|spec| spec), Ok(TcbStatus::UpToDate));
+    assert_eq!(of_platform(PlatformSpec::out_of_date), Ok(TcbStatus::OutOfDate));
+    assert_eq!(of_platform(|spec| PlatformSpec { qe_isv_svn: 4, ..spec }), Ok(TcbStatus::OutOfDate));
+    assert!(matches!(of_platform(PlatformSpec::revoked_tcb), Err(AttestError::TcbStatus { .. })));
+    assert!(matches!(of_platform(|spec| PlatformSpec { qe_mrsigner: [0; 32], ..spec }), Err(AttestError::CollateralMismatch { .. })));
+    assert!(matches!(of_platform(|spec| PlatformSpec { fmspc: [0; 6], ..spec }), Err(AttestError::CollateralMismatch { .. })));
+
+    let (fresh, spec) = (enclave(&roots, |spec| spec), CollateralSpec::new(roots.validity()));
+    assert!(verdict(&fresh, &part, roots.validity().until_s + 1).is_err(), "expired");
+    for revoking in
+        [CollateralSpec { revoked_pcks: vec![fresh.pck_serial()], ..spec.clone() }, CollateralSpec { pck_ca_revoked: true, ..spec }]
+    {
+        let Collateral { root_ca_crl, pck_crl, .. } = roots.collateral(&revoking).unwrap();
+        let refused = verdict(&fresh, &Collateral { root_ca_crl, pck_crl, ..part.clone() }, NOW_S).unwrap_err();
+        assert!(refused.to_string().contains("revoked"), "{refused}");
+    }
+}
