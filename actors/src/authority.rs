@@ -32,7 +32,7 @@ use tracing::warn;
 
 pub use self::slots::Origin;
 use self::slots::{Slot, Slots};
-pub use self::views::{Survey, ViewParts, Views};
+pub use self::views::{ViewParts, Views};
 use crate::metrics;
 use crate::ports::{Log, Now, read};
 
@@ -412,7 +412,7 @@ impl OwnAuthority {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 continue;
             }
-            self.views().inspect(|views| views.end_survey());
+            self.0.authority.chain().inspect(|chain| chain.end_survey());
             let was = self.health().failed.is_some();
             if let Err(refusal) = self.about().await
                 && !was
@@ -433,7 +433,7 @@ impl OwnAuthority {
     }
 
     async fn survey(&self, views: &Views) {
-        let (known, surveyed) = (views.survey().waiting, views.update_survey().await);
+        let (known, surveyed) = (views.waiting_calls(), views.update_survey().await);
         metrics::view(metrics::outcome(&surveyed));
         match surveyed {
             Ok(()) => self.note(&Ok(())),
@@ -442,8 +442,8 @@ impl OwnAuthority {
                 self.note_failure(&refusal);
             }
         }
-        for call in views.survey().waiting.iter().filter(|call| !known.contains(call)) {
-            warn!(id = %call.id, target = %call.target, due_s = call.due_s, call = call.describe(), "a call to a contract waits for its delay");
+        for call in views.waiting_calls().iter().filter(|call| !known.contains(call)) {
+            warn!(id = %call.id, target = %call.target, due_s = call.due_s, call = call.call, "a call to a contract waits for its delay");
         }
     }
 

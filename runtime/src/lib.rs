@@ -5,7 +5,6 @@
 //!
 //! - [`blocking`]: the one place where a cluster member runs blocking work.
 //! - [`clock`]: the only place that reads the system time.
-//! - [`command_line`]: the arguments of a program, and its manual pages.
 //! - [`config`]: TOML file, then environment, then flags, into one typed struct.
 //! - [`telemetry`]: logs to standard error, metrics in Prometheus' text form, the list of all metrics.
 //! - [`hardening`]: core dumps off, descriptor limit up, memory locked, panics fatal.
@@ -16,7 +15,6 @@
 
 pub mod blocking;
 pub mod clock;
-pub mod command_line;
 pub mod config;
 pub mod guard;
 pub mod hardening;

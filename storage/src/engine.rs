@@ -7,6 +7,7 @@
 
 mod memory;
 mod redb;
+#[cfg(feature = "sled")]
 mod sled;
 
 use std::fmt;
@@ -16,6 +17,7 @@ use std::str::FromStr;
 
 pub use self::memory::MemoryEngine;
 pub use self::redb::RedbEngine;
+#[cfg(feature = "sled")]
 pub use self::sled::SledEngine;
 use crate::error::EngineError;
 use crate::tree::Tree;
@@ -254,7 +256,10 @@ impl EngineConfig {
 /// [`EngineError`], all of which mean: do not start.
 pub fn open_engine(config: &EngineConfig) -> Result<Box<dyn Engine>, EngineError> {
     Ok(match config.kind {
+        #[cfg(feature = "sled")]
         EngineKind::Sled => Box::new(SledEngine::open(config)?),
+        #[cfg(not(feature = "sled"))]
+        EngineKind::Sled => return Err(EngineError::NotBuilt { name: "sled" }),
         EngineKind::Redb => Box::new(RedbEngine::open(config)?),
         EngineKind::Memory => Box::new(MemoryEngine::new()),
     })

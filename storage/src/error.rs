@@ -50,6 +50,9 @@ pub enum EngineError {
     /// The configuration names an engine that does not exist. Operator's fault.
     #[error("unknown storage engine {name:?}; use sled, redb or memory")]
     UnknownEngine { name: String },
+    /// The configured engine is not compiled in. The operator must choose another build or engine.
+    #[error("storage engine {name:?} needs a build with feature `{name}`; use such a build, or redb")]
+    NotBuilt { name: &'static str },
     /// Opening did not finish in time, because the store is large or because damaged files make the engine loop. Restart with a longer
     /// limit, or rejoin.
     #[error(

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use dstack_authority::AuthorityError;
-use dstack_authority::chain::{Chain, ChainView, History, Owner, Panel, Topic, WaitingCall};
+use dstack_authority::chain::{CallSummary, ChainReader, ChainView, Topic};
 use dstack_ledger::{seating, view};
 use dstack_protocol::chain::{BLOCK_AHEAD_S_MAX, ChainSettings, SignedView, View};
 use dstack_protocol::codec::Reader;
@@ -49,6 +49,8 @@ pub struct ViewParts {
     pub log: Arc<dyn Log>,
     pub peers: Arc<dyn Peers>,
     pub now: Now,
+    /// Whether this program links a [`ChainReader`]. It selects the remedy that a node without providers names.
+    pub is_built_with_chain: bool,
 }
 
 /// What the applied state says about the chain.
@@ -74,21 +76,13 @@ type Renewal = watch::Receiver<Option<Result<(), Refusal>>>;
 
 type Turn = Arc<tokio::sync::Mutex<()>>;
 
-/// The calls that wait in the manager of the KMS contract.
-#[derive(Debug, Clone, Default)]
-pub struct Survey {
-    pub waiting: Vec<WaitingCall>,
-    history: Option<History>,
-}
-
 pub struct Views {
     parts: ViewParts,
-    chain: Option<Arc<Chain>>,
+    chain: Option<Arc<dyn ChainReader>>,
     confirmed: Mutex<VecDeque<Confirmed>>,
     renewal: Mutex<Option<Renewal>>,
     /// Each peer has one request of each path at a time, and five confirmations in `renew_s`, which bounds the work that a liar causes.
     turns: Mutex<BTreeMap<(Seat, &'static str), Turn>>,
-    survey: Mutex<Survey>,
 }
 
 fn stale(got: impl Into<String>) -> Refusal {
@@ -102,9 +96,9 @@ fn unset() -> Refusal {
 impl Views {
     /// `chain` is `None` on a node without providers. Once the operators have set a chain, such a node asks nobody.
     #[must_use]
-    pub fn new(parts: ViewParts, chain: Option<Arc<Chain>>) -> Arc<Self> {
-        let (confirmed, renewal, turns, survey) = Default::default();
-        Arc::new(Self { parts, chain, confirmed, renewal, turns, survey })
+    pub fn new(parts: ViewParts, chain: Option<Arc<dyn ChainReader>>) -> Arc<Self> {
+        let (confirmed, renewal, turns) = Default::default();
+        Arc::new(Self { parts, chain, confirmed, renewal, turns })
     }
 
     fn in_force(&self) -> Result<Option<InForce>, Refusal> {
@@ -207,8 +201,8 @@ impl Views {
         {
             return Ok(());
         }
-        let (begun, grant) = (Instant::now(), settings.grant);
-        let view = self.with_panel(&settings, move |panel| panel.observe(grant, last.as_ref())).await?;
+        let begun = Instant::now();
+        let view = self.with_chain(&settings, move |chain, settings| chain.observe(settings, last.as_ref())).await?;
         self.require_timely(&settings, &view)?;
         match last {
             Some(last) if last.head == view.head => {
@@ -322,9 +316,9 @@ impl Views {
         if lock(&self.confirmed).iter().any(|confirmed| confirmed.key == (action_hash, view)) {
             return Ok(());
         }
-        let (begun, grant) = (Instant::now(), settings.grant);
+        let begun = Instant::now();
         let now_s = (self.parts.now)().0 / 1000;
-        let behind = self.with_panel(&settings, move |panel| panel.confirm(grant, &view, last.as_ref(), now_s)).await?;
+        let behind = self.with_chain(&settings, move |chain, settings| chain.confirm(settings, &view, last.as_ref(), now_s)).await?;
         let newest = begun.checked_sub(behind).filter(|_| behind < Duration::from_secs(settings.renew_s.into()));
         newest
             .map(|at| self.remember(in_force, view, at))
@@ -344,14 +338,18 @@ impl Views {
         }
     }
 
-    async fn with_panel<T: Send + 'static>(
+    /// Runs blocking `work` on this node's providers. A node that has none fails closed, and says why.
+    async fn with_chain<T: Send + 'static>(
         &self,
         settings: &ChainSettings,
-        work: impl FnOnce(&Panel) -> Result<T, AuthorityError> + Send + 'static,
+        work: impl FnOnce(&dyn ChainReader, &ChainSettings) -> Result<T, AuthorityError> + Send + 'static,
     ) -> Result<T, Refusal> {
-        let missing = || Refusal::new(RefusalCode::ChainUnset, format!("providers at {}", settings.hosts.join(", ")), "a node without any");
-        let panel = self.chain.as_ref().ok_or_else(missing)?.panel(settings).map_err(|error| refusal_of(error, &[]))?;
-        match blocking::spawn(move || work(&panel)).await.map_err(|error| internal(&error))? {
+        let Some(chain) = self.chain.clone() else {
+            let got = if self.parts.is_built_with_chain { "a node without any" } else { "a node that was built without feature `chain`" };
+            return Err(Refusal::new(RefusalCode::ChainUnset, format!("providers at {}", settings.hosts.join(", ")), got));
+        };
+        let settings = settings.clone();
+        match blocking::spawn(move || work(&*chain, &settings)).await.map_err(|error| internal(&error))? {
             Err(AuthorityError::Chain(why)) => Err(stale(why)),
             other => other.map_err(|error| refusal_of(error, &[])),
         }
@@ -360,40 +358,19 @@ impl Views {
     /// Checks the providers and reads the calls that wait, without writing to the log.
     pub(super) async fn update_survey(&self) -> Result<(), Refusal> {
         let InForce { settings, view: last, .. } = self.in_force()?.ok_or_else(unset)?;
-        let (before, contract, grant) = (self.survey(), settings.kms_contract.into(), settings.grant);
-        let view = self.with_panel(&settings, move |panel| panel.observe(grant, last.as_ref())).await?;
+        let view = self.with_chain(&settings, move |chain, settings| chain.observe(settings, last.as_ref())).await?;
         self.require_timely(&settings, &view)?;
-        let survey = self.with_panel(&settings, move |panel| {
-            let mut history = match panel.owner_of(&view.head, contract)? {
-                Some(Owner::Manager(manager)) => {
-                    Some(before.history.filter(|known| known.manager == manager).unwrap_or_else(|| History::new(manager)))
-                }
-                _ => None,
-            };
-            history.as_mut().map(|history| history.update(panel, &view)).transpose()?;
-            let waiting = Vec::from_iter(history.iter().flat_map(History::waiting).cloned());
-            History::publish(&before.waiting, &waiting, history.as_ref().is_some_and(|history| history.gap().is_some()));
-            Ok(Survey { waiting, history })
-        });
-        let survey = survey.await?;
-        *lock(&self.survey) = survey;
-        Ok(())
+        self.with_chain(&settings, move |chain, settings| chain.survey(&ChainView { settings: settings.clone(), view })).await
     }
 
-    /// Forgets the calls that waited under a chain which is no longer set.
-    pub(super) fn end_survey(&self) {
-        let before = std::mem::take(&mut *lock(&self.survey));
-        before.history.inspect(|_| History::publish(&before.waiting, &[], false));
-    }
-
-    /// The result of the last survey.
+    /// The calls that waited in the manager of the KMS contract at the last survey.
     #[must_use]
-    pub fn survey(&self) -> Survey {
-        lock(&self.survey).clone()
+    pub fn waiting_calls(&self) -> Vec<CallSummary> {
+        self.chain().map(ChainReader::waiting_calls).unwrap_or_default()
     }
 
     #[must_use]
-    pub fn chain(&self) -> Option<&Chain> {
+    pub fn chain(&self) -> Option<&dyn ChainReader> {
         self.chain.as_deref()
     }
 }

@@ -13,11 +13,16 @@ use dstack_client::{NodeUrl, Route, Settings, Trust};
 use dstack_protocol::release::KeyClass;
 use dstack_runtime::config::{ConfigError, Loaded, Loader};
 use dstack_runtime::telemetry::LogFormat;
+#[cfg(feature = "traces")]
 use dstack_traces::TracesConfig;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Scopes;
 use crate::guest::Facilities;
+
+/// Section `[traces]` is read only to be refused by name.
+#[cfg(not(feature = "traces"))]
+type TracesConfig = serde_json::Value;
 
 /// Prefix of environment variables: `DSTACK_AGENT__API__SOCKET` sets `api.socket`.
 pub const ENVIRONMENT_PREFIX: &str = "DSTACK_AGENT";
@@ -261,6 +266,9 @@ impl TryFrom<RawConfig> for Config {
     type Error = ConfigError;
 
     fn try_from(raw: RawConfig) -> Result<Self, ConfigError> {
+        if raw.traces.is_some() && !cfg!(feature = "traces") {
+            return Err(wrong("traces", "a build with feature `traces`, as in the package, or no such section", "a build without it"));
+        }
         let keys = key_source(&raw)?;
         let route = raw.proxy.parse().map_err(|_| wrong("proxy", "direct, vsock:CID:PORT or http://host:port", &raw.proxy))?;
         let mut key_classes = BTreeSet::new();

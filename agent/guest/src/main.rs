@@ -18,7 +18,6 @@ use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_runtime::hardening::{Hardening, harden};
 use dstack_runtime::shutdown::Shutdown;
 use dstack_runtime::telemetry::{Catalogue, Metrics, eprint_line, flush_log, init_service_logging};
-use dstack_traces::Traces;
 
 /// Wipes freed memory, since HTTP buffers hold keys and data to sign.
 #[global_allocator]
@@ -44,7 +43,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    let status = match start(dstack_runtime::command_line::parse()) {
+    let status = match start(Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!(reason = format!("{error:#}"), "agent ends");
@@ -66,8 +65,14 @@ fn start(arguments: Arguments) -> anyhow::Result<()> {
         print!("{effective}");
         return Ok(());
     }
-    let traces = config.traces.as_ref().map(|traces| Traces::start(traces, "dstack-agent", None)).transpose()?;
-    init_service_logging(config.log_format, &config.log_filter, traces.as_ref().map(Traces::layer))?;
+    #[cfg(feature = "traces")]
+    let (layer, _exporter) = {
+        let traces = config.traces.as_ref().map(|traces| dstack_traces::Traces::start(traces, "dstack-agent", None)).transpose()?;
+        (traces.as_ref().map(dstack_traces::Traces::layer), traces)
+    };
+    #[cfg(not(feature = "traces"))]
+    let layer = None;
+    init_service_logging(config.log_format, &config.log_filter, layer)?;
     // The software device measures its caller by looking at the process.
     harden(Hardening { lock_memory: config.lock_memory, inspectable: config.device.starts_with("software:") });
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("cannot start the runtime")?;
@@ -82,8 +87,9 @@ async fn run(config: Config, wants_watchdog: bool) -> anyhow::Result<()> {
     let catalogue = Catalogue::new()
         .with("ratls", dstack_ratls::metrics::METRICS)?
         .with("client", dstack_client::metrics::METRICS)?
-        .with("traces", dstack_traces::METRICS)?
         .with("guest", metrics::METRICS)?;
+    #[cfg(feature = "traces")]
+    let catalogue = catalogue.with("traces", dstack_traces::METRICS)?;
     let recorder = Metrics::install(&catalogue)?;
     Listeners::free_socket_paths(&config, &sockets)?;
     let clock = SystemClock::new();

@@ -11,13 +11,13 @@ use crate::error::{AuthorityError, printable};
 use crate::query::Query;
 
 /// Longest gateway id and reason that are passed on, characters.
-pub(crate) const TEXT_CHARS_MAX: usize = 256;
+pub const TEXT_CHARS_MAX: usize = 256;
 /// Reasons that ask for another remedy than a registration of the guest. Authorities differ in their case.
 const NO_ROOT: &str = "Root epoch not registered";
 const BAD_TICKET: &str = "Invalid launch ticket";
 const ROTATED: &str = "App epoch requires epoch-aware authorization";
 /// The upgrade that a launch ticket needs.
-pub(crate) const FOR_TICKETS: &str = "authorizeApp of dstack 0.6.5 or later, which checks launch tickets";
+pub const FOR_TICKETS: &str = "authorizeApp of dstack 0.6.5 or later, which checks launch tickets";
 
 /// An approval.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,13 +48,13 @@ pub struct About {
     /// The current root epoch, if one is registered.
     pub root_epoch: Option<u32>,
     /// Its chain hash.
-    pub(crate) root_epoch_hash: Option<ChainHash>,
+    pub root_epoch_hash: Option<ChainHash>,
 }
 
 /// A root chain hash: 64 hex digits with an optional `0x`. Zeros stand for none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct ChainHash(pub(crate) [u8; 32]);
+pub struct ChainHash(pub [u8; 32]);
 
 impl TryFrom<String> for ChainHash {
     type Error = hex::FromHexError;
@@ -75,22 +75,22 @@ impl ChainHash {
 }
 
 /// The current epochs that an answer names, and the gateway of an approval or the refusal.
-pub(crate) type Verdict = (Option<KeyEpochs>, Result<String, AuthorityError>);
+pub type Verdict = (Option<KeyEpochs>, Result<String, AuthorityError>);
 
 /// An answer of `authorizeApp` or `authorizeKms`. The latest root epoch is not read, because it counts only once it is the current one.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Authorization {
-    pub(crate) authorized: bool,
-    pub(crate) rejection_reason: String,
-    pub(crate) gateway_app_id: String,
-    pub(crate) current_root_epoch: u32,
-    pub(crate) current_app_epoch: u32,
-    pub(crate) current_root_epoch_hash: ChainHash,
+pub struct Authorization {
+    pub authorized: bool,
+    pub rejection_reason: String,
+    pub gateway_app_id: String,
+    pub current_root_epoch: u32,
+    pub current_app_epoch: u32,
+    pub current_root_epoch_hash: ChainHash,
 }
 
 impl Authorization {
-    pub(crate) fn verdict(self, query: &Query) -> Result<Verdict, AuthorityError> {
+    pub fn verdict(self, query: &Query) -> Result<Verdict, AuthorityError> {
         let current = Some(KeyEpochs { root: self.current_root_epoch, app: self.current_app_epoch });
         if self.authorized {
             self.current_root_epoch_hash.check(self.current_root_epoch, &query.root_hashes)?;
@@ -127,7 +127,7 @@ pub(crate) fn of_boot_auth(body: &[u8]) -> Result<String, AuthorityError> {
 }
 
 /// The error for a reason that `bootAuth/*` or `isAppAllowed` gives.
-pub(crate) fn older_denial(reason: &str) -> AuthorityError {
+pub fn older_denial(reason: &str) -> AuthorityError {
     let mut reason = printable(reason, TEXT_CHARS_MAX);
     if reason.eq_ignore_ascii_case(BAD_TICKET) {
         return AuthorityError::Version { needed: FOR_TICKETS, got: format!("bootAuth, which answers: {reason}") };
@@ -152,7 +152,7 @@ pub(crate) fn parse<T: DeserializeOwned>(body: &[u8], expected: &'static str) ->
     serde_json::from_slice(body).map_err(|_| AuthorityError::Answer { expected })
 }
 
-pub(crate) fn gateway(app_id: String) -> Result<String, AuthorityError> {
+pub fn gateway(app_id: String) -> Result<String, AuthorityError> {
     if app_id.chars().count() > TEXT_CHARS_MAX || app_id.chars().any(char::is_control) {
         return Err(AuthorityError::Answer { expected: "a gatewayAppId of at most 256 printable characters" });
     }

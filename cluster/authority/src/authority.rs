@@ -14,7 +14,7 @@ use dstack_secret::SecretBytes;
 use serde::Serialize;
 
 use crate::answer::{self, About, Allowed, FOR_TICKETS, Verdict};
-use crate::chain::{Chain, Peer};
+use crate::chain::{ChainReader, Peer};
 use crate::error::AuthorityError;
 use crate::http::Http;
 use crate::leases::Leases;
@@ -46,7 +46,7 @@ pub struct Settings {
 /// Client of an authority. Its requests block.
 pub struct Authority {
     webhook: Option<Http>,
-    chain: Option<Arc<Chain>>,
+    chain: Option<Arc<dyn ChainReader>>,
     api: Api,
     authorize: NewerRoute,
     app_epoch: NewerRoute,
@@ -86,16 +86,16 @@ impl Authority {
 
     /// Adds the providers through which queries with a view are answered.
     #[must_use]
-    pub fn with_chain(self, chain: Chain) -> Self {
-        Self { chain: Some(Arc::new(chain)), ..self }
+    pub fn with_chain(self, chain: Arc<dyn ChainReader>) -> Self {
+        Self { chain: Some(chain), ..self }
     }
 
     #[must_use]
-    pub fn chain(&self) -> Option<&Arc<Chain>> {
+    pub fn chain(&self) -> Option<&Arc<dyn ChainReader>> {
         self.chain.as_ref()
     }
 
-    fn providers(&self) -> Result<&Chain, AuthorityError> {
+    fn providers(&self) -> Result<&dyn ChainReader, AuthorityError> {
         self.chain.as_deref().ok_or(AuthorityError::Unset)
     }
 

@@ -66,6 +66,7 @@ impl AuthorityError {
 }
 
 /// Reduces untrusted text to at most `max` printable characters, for an error message.
-pub(crate) fn printable(text: &str, max: usize) -> String {
+#[must_use]
+pub fn printable(text: &str, max: usize) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(max).collect()
 }

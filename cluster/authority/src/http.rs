@@ -105,7 +105,9 @@ impl Http {
     }
 }
 
-pub(crate) fn bearer(token: &SecretBytes) -> Option<HeaderValue> {
+/// The value of an `Authorization` header, marked as sensitive. `None` if the token has bytes that no header may have.
+#[must_use]
+pub fn bearer(token: &SecretBytes) -> Option<HeaderValue> {
     let mut value = token.expose(|token| HeaderValue::from_bytes(&[b"Bearer ", token].concat())).ok()?;
     value.set_sensitive(true);
     Some(value)

@@ -9,7 +9,7 @@
 
 #![forbid(unsafe_code)]
 
-mod answer;
+pub mod answer;
 mod authority;
 mod boot_info;
 pub mod chain;
@@ -23,5 +23,6 @@ mod snp_tcb;
 pub use answer::{About, Allowed};
 pub use authority::{Authority, LEASE_MAX, Settings};
 pub use boot_info::BootInfo;
-pub use error::AuthorityError;
+pub use error::{AuthorityError, printable};
+pub use http::bearer;
 pub use query::{Api, Operation, Query};

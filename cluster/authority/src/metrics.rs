@@ -1,4 +1,4 @@
-//! Metrics of the chain's providers and contracts.
+//! Metrics of the chain's providers and contracts, which `dstack-chain` records.
 
 /// Name, kind, labels and meaning of each metric.
 pub const METRICS: &[(&str, &str, &str, &str)] = &[

@@ -97,7 +97,15 @@ impl Query {
         Self { view, ..self }
     }
 
-    pub(crate) fn epochs(&self) -> Option<KeyEpochs> {
+    /// The hash of the guest's launch ticket, in hex.
+    #[must_use]
+    pub fn launch_ticket_hash(&self) -> Option<&str> {
+        self.launch_ticket_hash.as_deref()
+    }
+
+    /// The epochs that are asked for; `None` for the current ones.
+    #[must_use]
+    pub fn epochs(&self) -> Option<KeyEpochs> {
         Some(KeyEpochs { root: self.requested_root_epoch?, app: self.requested_app_epoch? })
     }
 

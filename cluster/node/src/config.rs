@@ -18,10 +18,11 @@ use dstack_raft::RaftConfig;
 use dstack_runtime::config::Loader;
 use dstack_runtime::telemetry::LogFormat;
 use dstack_storage::EngineKind;
-use dstack_traces::TracesConfig;
+use dstack_tee::options::{Kind, Options};
 use serde::{Deserialize, Serialize};
 
 use crate::config::authority::{AuthorityConfig, RawAuthority};
+use crate::features::{Feature, TracesConfig};
 use dstack::RawDstack;
 pub(crate) use dstack::{AdminConfig, DstackConfig, OnboardConfig};
 
@@ -311,6 +312,7 @@ pub(crate) struct Config {
     /// The authority that this node asks, where it has one.
     pub(crate) authority: Option<AuthorityConfig>,
     /// The collector of traces, where there is one.
+    #[cfg_attr(not(feature = "traces"), allow(dead_code, reason = "the section is refused"))]
     pub(crate) traces: Option<TracesConfig>,
 }
 
@@ -357,6 +359,18 @@ impl Config {
             bail!("node.releases_max must be at least 1 and node.checkpoint_every_entries at least 100");
         }
         let engine = node.engine.parse::<EngineKind>().map_err(|error| anyhow::anyhow!("node.engine: {error}"))?;
+        if engine == EngineKind::Sled {
+            Feature::Sled.require("node.engine")?;
+        }
+        match Options::parse(&node.device).map(|options| options.kind) {
+            Ok(Kind::Software) => Feature::SoftwareTee.require("node.device")?,
+            Ok(Kind::Gcp) => Feature::Tpm.require("node.device")?,
+            // Opening the device reports any other fault.
+            Ok(Kind::Tdx | Kind::NitroTpm | Kind::Nsm) | Err(_) => {}
+        }
+        if traces.is_some() {
+            Feature::Traces.require("[traces]")?;
+        }
         let mut node_tcb_allowed = Vec::new();
         for name in &node.node_tcb_allowed {
             match TcbStatus::from_name(name) {

@@ -9,6 +9,7 @@ mod api;
 mod audit;
 mod config;
 mod dstack;
+mod features;
 #[cfg(feature = "insecure-test-export")]
 mod insecure;
 mod limits;
@@ -24,7 +25,6 @@ use anyhow::Context as _;
 use clap::Parser;
 use dstack_runtime::hardening::{Hardening, harden};
 use dstack_runtime::telemetry::{Metrics, eprint_line, flush_log, init_service_logging};
-use dstack_traces::Traces;
 
 use crate::config::Config;
 
@@ -57,7 +57,7 @@ struct Arguments {
 
 fn main() -> ExitCode {
     dstack_secret::return_freed_memory();
-    let arguments: Arguments = dstack_runtime::command_line::parse();
+    let arguments = Arguments::parse();
     let status = match run(&arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -80,9 +80,15 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
     }
     let config = Config { accept_share_loss: arguments.accept_share_loss, ..loaded.config };
     let socket = start::systemd::NativeSocket::take(config.listen).context("node.listen")?;
-    let seat = config.forming.is_empty().then(|| config.seat.0.to_string());
-    let traces = config.traces.as_ref().map(|traces| Traces::start(traces, "dstack-kms", seat.clone())).transpose()?;
-    init_service_logging(config.log_format, &config.log_level, traces.as_ref().map(Traces::layer)).context("logging")?;
+    #[cfg(feature = "traces")]
+    let (layer, _exporter) = {
+        let seat = config.forming.is_empty().then(|| config.seat.0.to_string());
+        let traces = config.traces.as_ref().map(|traces| dstack_traces::Traces::start(traces, "dstack-kms", seat)).transpose()?;
+        (traces.as_ref().map(dstack_traces::Traces::layer), traces)
+    };
+    #[cfg(not(feature = "traces"))]
+    let layer = None;
+    init_service_logging(config.log_format, &config.log_level, layer).context("logging")?;
     let software = config.device.starts_with("software:");
     harden(Hardening { lock_memory: false, inspectable: software });
     let catalogue = metrics::catalogue().context("metrics")?;

@@ -96,13 +96,15 @@ pub(crate) fn false_env_key() {
 
 /// Every metric of this binary.
 pub(crate) fn catalogue() -> anyhow::Result<Catalogue> {
-    Ok(Catalogue::new()
+    let catalogue = Catalogue::new();
+    #[cfg(feature = "traces")]
+    let catalogue = catalogue.with("traces", dstack_traces::METRICS)?;
+    Ok(catalogue
         .with("ratls", dstack_ratls::metrics::METRICS)?
         .with("raft", dstack_raft::metrics::METRICS)?
         .with("actors", dstack_actors::metrics::METRICS)?
         .with("authority", dstack_authority::metrics::METRICS)?
         .with("member", dstack_member::metrics::METRICS)?
-        .with("traces", dstack_traces::METRICS)?
         .with("node", METRICS)?)
 }
 

@@ -20,7 +20,7 @@ pub enum TeeError {
     #[error("device {config:?} needs a build with feature `{feature}`; this one has it not")]
     NotBuilt {
         config: String,
-        /// Feature of this crate.
+        /// Feature of the program.
         feature: &'static str,
     },
     /// An option after the device name is invalid. The operator must correct it.

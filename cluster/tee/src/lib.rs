@@ -24,6 +24,6 @@ pub use device::{Description, Device, Quote, SharedDevice, SoftwareTrust, with_v
 pub use error::TeeError;
 #[cfg(feature = "nsm")]
 pub use nsm::NsmDevice;
-pub use select::open;
+pub use select::{open, open_hardware};
 pub use software::SoftwareDevice;
 pub use software::protocol::{Boot, Booted, KeyProvider};

@@ -18,6 +18,18 @@ pub fn open(config: &str) -> Result<SharedDevice, TeeError> {
     let options = Options::parse(config)?;
     match options.kind {
         Kind::Software => Ok(Arc::new(SoftwareDevice::open(Path::new(&options.root))?)),
+        Kind::Tdx | Kind::NitroTpm | Kind::Gcp | Kind::Nsm => open_hardware(config),
+    }
+}
+
+/// As [`open`], but refuses the software TEE. A program that calls only this function does not link that device's client.
+///
+/// # Errors
+/// As [`open`].
+pub fn open_hardware(config: &str) -> Result<SharedDevice, TeeError> {
+    let options = Options::parse(config)?;
+    match options.kind {
+        Kind::Software => Err(TeeError::NotBuilt { config: config.to_owned(), feature: "software-tee" }),
         Kind::Tdx => Ok(Arc::new(TdxDevice::open(&options)?)),
         Kind::NitroTpm => Ok(Arc::new(NitroTpmDevice::open(&options.root)?)),
         #[cfg(feature = "tpm")]
@@ -53,6 +65,12 @@ mod tests {
             TeeError::NotBuilt { config: "nsm:/nonexistent/nsm".into(), feature: "nsm" }
         };
         assert_eq!(refused, expected);
+    }
+
+    #[test]
+    fn the_software_tee_is_no_hardware() {
+        let refused = open_hardware("software:/run/tee").unwrap_err();
+        assert_eq!(refused, TeeError::NotBuilt { config: "software:/run/tee".into(), feature: "software-tee" });
     }
 
     #[test]

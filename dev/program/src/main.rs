@@ -137,7 +137,7 @@ enum PlatformName {
 }
 
 fn main() -> ExitCode {
-    match run(dstack_runtime::command_line::parse::<Arguments>().command) {
+    match run(Arguments::parse().command) {
         Ok(status) => status,
         Err(cause) => {
             eprintln!("dstack-emulator: {}", dstack_protocol::printable::lines(&format!("{cause:#}")));

@@ -7,6 +7,7 @@ pub(crate) mod prune;
 pub(crate) mod remote;
 mod replay;
 mod verify;
+#[cfg(feature = "chain")]
 mod witnesses;
 
 use clap::Subcommand;

@@ -12,6 +12,7 @@ mod args;
 mod audit;
 mod backup;
 mod build;
+#[cfg(feature = "chain")]
 mod chain;
 mod cluster;
 mod collateral;
@@ -32,6 +33,8 @@ mod gpu_policy;
 mod landmark;
 mod node_tcb;
 mod nodes;
+#[cfg(not(all(feature = "age", feature = "chain")))]
+mod not_built;
 mod operator;
 mod output_folder;
 mod policy;
@@ -84,8 +87,12 @@ enum Command {
     #[command(subcommand)]
     Policy(policy::Command),
     /// Let contracts on a chain decide about apps, and govern those contracts.
+    #[cfg(feature = "chain")]
     #[command(subcommand, after_help = chain::HELP)]
     Chain(chain::Command),
+    /// Not in this build.
+    #[cfg(not(feature = "chain"))]
+    Chain(not_built::Arguments),
     /// Replace the roots by new ones, and move the apps to them.
     #[command(subcommand, after_help = generation::HELP)]
     Generation(generation::Command),
@@ -130,7 +137,6 @@ enum Command {
 /// Runs the command line, prints the result and returns the exit code.
 #[must_use]
 pub fn run() -> ExitCode {
-    dstack_runtime::command_line::write_manual_if_asked(Arguments::command());
     let arguments = context::matches(Arguments::command());
     let arguments = arguments.map(|matches| Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()));
     let (text, code) = match arguments.and_then(dispatch) {
@@ -158,7 +164,10 @@ fn dispatch(arguments: Arguments) -> CommandResult {
         Command::Operator(command) => operator::run(command),
         Command::Custodian(command) => custodian::run(command),
         Command::Policy(command) => policy::run(command),
+        #[cfg(feature = "chain")]
         Command::Chain(command) => chain::run(command),
+        #[cfg(not(feature = "chain"))]
+        Command::Chain(_) => Err(not_built::failure("chain")),
         Command::Generation(command) => generation::run(command),
         Command::Env(command) => env::run(command),
         Command::App(command) => app::run(command),

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use clap::Parser as _;
 use dstack_client::{NodeUrl, Trust};
 use dstack_protocol::printable;
 use dstack_runtime::clock::{Clock as _, SystemClock};
@@ -29,7 +30,7 @@ use dstack_util::{files, get_keys, setup, show};
 static ALLOCATOR: dstack_secret::Wiping = dstack_secret::Wiping::system();
 
 fn main() -> ExitCode {
-    let status = match run(dstack_runtime::command_line::parse::<Arguments>().command) {
+    let status = match run(Arguments::parse().command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprint_line(&printable::lines(&format!("error: {error:#}")));

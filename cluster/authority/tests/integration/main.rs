@@ -1,6 +1,5 @@
-//! Tests of the external authorities: a webhook, and contracts on a chain.
+//! Tests of the webhook as the authority.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 mod boot_info;
-mod chain;
 mod webhook;

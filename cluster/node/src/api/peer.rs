@@ -115,7 +115,7 @@ async fn member(
     body: Bytes,
 ) -> Answer {
     let span = trace_span!("holder.answer", otel.kind = "server", rpc = uri.path(), outcome = Empty, otel.status_code = Empty);
-    dstack_traces::continue_trace(&span, &headers);
+    crate::features::continue_trace(&span, &headers);
     let answer = services.actors.answer(peer.hello.seat, &peer.hello.node_key, uri.path(), &body).instrument(span.clone()).await;
     crate::metrics::conclude(span, &answer);
     Ok(Encoded(answer?))

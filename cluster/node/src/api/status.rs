@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use dstack_actors::ports::read;
 use dstack_actors::tcb_warnings::Subject;
 use dstack_attest::TcbAcceptance;
-use dstack_authority::chain::WaitingCall;
+use dstack_authority::chain::ChainReader;
 use dstack_ledger::commands::beacon::leap;
 use dstack_ledger::commands::epochs;
 use dstack_ledger::commands::upgrade;
@@ -189,6 +189,7 @@ pub(crate) async fn json(services: &Services) -> Value {
         read(&*services.member.log, |state| state_json(state, services)).unwrap_or_else(|_| json!({ "formation": "awaiting-genesis" }));
     json!({
         "version": env!("CARGO_PKG_VERSION"),
+        "features": crate::features::built(),
         "cluster_id": services.member.definition.cluster_id().to_string(),
         "seat": services.member.seat.0,
         "standing": standing(services).name(),
@@ -280,7 +281,6 @@ fn usable_until(services: &Services, dates: &Dates) -> f64 {
 fn authority_json(services: &Services) -> Value {
     let Some(authority) = services.actors.holder.authority() else { return Value::Null };
     let (health, views) = (authority.health(), authority.views());
-    let call = |call: WaitingCall| json!({"id": call.id.to_string(), "due_s": call.due_s, "target": call.target.to_string(), "call": call.describe()});
     json!({
         "answers": health.failed.is_none() && health.answered.is_some(),
         "root_epoch_hash": authority.root_hashes().last().map(hex::encode),
@@ -288,8 +288,8 @@ fn authority_json(services: &Services) -> Value {
         "answered_ms": health.answered.map(|at| at.0),
         "failed_ms": health.failed.as_ref().map(|(at, _)| at.0),
         "failure": health.failed.map(|(_, why)| why),
-        "providers": views.and_then(|views| views.chain()).map(|chain| Vec::from_iter(chain.providers().iter().map(|it| it.standing()))),
-        "waiting_calls": Vec::from_iter(views.iter().flat_map(|views| views.survey().waiting).map(call)),
+        "providers": views.and_then(|views| views.chain()).map(ChainReader::standings),
+        "waiting_calls": views.map(|views| views.waiting_calls()).unwrap_or_default(),
     })
 }
 

@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use dstack_actors::authority::OsImages;
-use dstack_authority::chain::{Chain, ProviderUrl, Witnesses};
+use dstack_authority::chain::ProviderUrl;
 use dstack_authority::{Api, Authority, LEASE_MAX, Settings};
 use dstack_protocol::limits::SEAT_HOSTS_MAX;
 use dstack_secret::SecretBytes;
 use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
+
+use crate::features::Feature;
 
 /// Longest wait for an answer, ms: below what a coordinator waits for a holder (3 s).
 const TIMEOUT_MS_MAX: u64 = 2500;
@@ -118,6 +120,9 @@ impl AuthorityConfig {
             plain_http,
             os_images,
         } = raw;
+        if kind == Kind::Chain {
+            Feature::Chain.require("authority.kind")?;
+        }
         match kind {
             Kind::Webhook if url.is_none() => bail!("authority.url: a webhook needs it; for contracts, set kind = \"chain\" and providers"),
             Kind::Webhook if !providers.is_empty() => bail!("authority.providers: they need kind = \"chain\""),
@@ -152,7 +157,8 @@ impl AuthorityConfig {
         let config =
             Self { url, providers, token_files, witnesses_mb, api, self_check, timeout, lease, token_file, ca_file, plain_http, os_images };
         Authority::new(config.settings(None, Vec::new())).map_err(|error| anyhow::anyhow!("authority.url: {error}"))?;
-        Chain::new(config.providers.iter().map(|url| (url.clone(), None)), timeout)
+        #[cfg(feature = "chain")]
+        dstack_chain::Chain::new(config.providers.iter().map(|url| (url.clone(), None)), timeout)
             .map_err(|error| anyhow::anyhow!("authority.providers: {error}"))?;
         Ok(config)
     }
@@ -179,14 +185,29 @@ impl AuthorityConfig {
     /// # Errors
     /// A file is unreadable or invalid.
     pub(crate) fn open(&self, data_dir: &Path) -> anyhow::Result<Authority> {
+        let token = self.token_file.as_deref().map(token).transpose().context("authority.token_file")?;
+        let roots = self.ca_file.as_deref().map(roots).transpose().context("authority.ca_file")?;
+        let authority = Authority::new(self.settings(token, roots.unwrap_or_default())).context("authority.url")?;
+        if self.providers.is_empty() { Ok(authority) } else { self.add_chain(authority, data_dir) }
+    }
+
+    #[cfg(feature = "chain")]
+    fn add_chain(&self, authority: Authority, data_dir: &Path) -> anyhow::Result<Authority> {
+        use std::sync::Arc;
+
+        use dstack_chain::{Chain, Witnesses};
+
         let tokens = self.token_files.iter().map(|path| (!path.as_os_str().is_empty()).then(|| token(path)).transpose());
         let mut tokens = tokens.collect::<Result<Vec<_>, _>>().context("authority.token_files")?.into_iter();
         let chain = Chain::new(self.providers.iter().map(|url| (url.clone(), tokens.next().flatten())), self.timeout)?;
         let witnesses = (self.witnesses_mb > 0).then(|| Witnesses::open(data_dir, u64::from(self.witnesses_mb) << 20));
-        let token = self.token_file.as_deref().map(token).transpose().context("authority.token_file")?;
-        let roots = self.ca_file.as_deref().map(roots).transpose().context("authority.ca_file")?;
-        let authority = Authority::new(self.settings(token, roots.unwrap_or_default())).context("authority.url")?;
-        Ok(if self.providers.is_empty() { authority } else { authority.with_chain(chain.with_witnesses(witnesses)) })
+        Ok(authority.with_chain(Arc::new(chain.with_witnesses(witnesses))))
+    }
+
+    #[cfg(not(feature = "chain"))]
+    fn add_chain(&self, authority: Authority, _data_dir: &Path) -> anyhow::Result<Authority> {
+        Feature::Chain.require("authority.providers")?;
+        Ok(authority)
     }
 }
 

@@ -18,6 +18,7 @@ use crate::adapters::files::SealedShares;
 use crate::adapters::trust::Trust;
 use crate::audit::files::AuditFiles;
 use crate::config::Config;
+use crate::features::Feature;
 use crate::limits::disk_reads::DiskReads;
 use crate::limits::rates::{AppBudget, Budget};
 use crate::limits::reads::Reads;
@@ -54,6 +55,7 @@ pub(super) fn assemble(
         log: Arc::clone(&member.log),
         peers: Arc::clone(&member.peers),
         now: Arc::clone(now),
+        is_built_with_chain: Feature::Chain.is_built(),
     };
     let parts = ActorParts {
         verifier: VerifierPool::start(threads(), 256, trust.client_evidence(), Arc::clone(now)),

@@ -61,7 +61,7 @@ pub(super) async fn seated(config: Config, shutdown: &Shutdown) -> anyhow::Resul
     }
     let mut challenge = [0; 32];
     getrandom::fill(&mut challenge).context("randomness")?;
-    let device = Arc::new(Mutex::new(dstack_tee::open(&config.device).context("device")?));
+    let device = Arc::new(Mutex::new(crate::features::open_device(&config.device).context("device")?));
     let mut limits = PlainLimits { connections_max: 32, ..PlainLimits::default() };
     limits.http.body_bytes_max = Handover::BYTES_MAX;
     let server = PlainServer::bind(config.listen, limits).await.context("listener")?;

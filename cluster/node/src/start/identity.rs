@@ -54,7 +54,7 @@ impl Evidence for DeviceEvidence {
 impl Identity {
     /// Opens the device; loads or makes the node key. After a recovery `cluster_id` is the lineage id, so no older file opens. Blocking.
     pub(crate) fn open(device: &str, data_dir: &Path, cluster_id: &ClusterId, seat: Seat) -> anyhow::Result<Self> {
-        let device: Arc<dyn Device> = dstack_tee::open(device).map_err(|error| anyhow::anyhow!("device: {error}"))?;
+        let device: Arc<dyn Device> = crate::features::open_device(device).map_err(|error| anyhow::anyhow!("device: {error}"))?;
         let description = device.describe().map_err(|error| anyhow::anyhow!("device: {error}"))?;
         let measurement = &description.measurement;
         let platform_key = device.platform_key(PURPOSE_SHARES).map_err(|error| anyhow::anyhow!("device: {error}"))?;

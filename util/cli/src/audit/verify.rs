@@ -10,7 +10,8 @@ use dstack_audit::LogReport;
 use serde_json::json;
 
 use super::replay::{self, Replay};
-use super::witnesses::{Findings, Witnesses};
+#[cfg(feature = "chain")]
+use super::witnesses::Witnesses;
 use crate::context::GenesisArgument;
 use crate::failure::{CommandResult, Failure};
 use crate::landmark::LANDMARK_FILE;
@@ -42,11 +43,19 @@ pub(crate) struct Arguments {
 }
 
 pub(super) fn run(arguments: &Arguments) -> CommandResult {
+    #[cfg(not(feature = "chain"))]
+    if arguments.chain.is_some() {
+        return Err(crate::not_built::failure("chain"));
+    }
     let folder = arguments.genesis.folder()?;
     let founders = replay::remembered_founders(&folder)?;
     let mut replay = Replay::new(&folder, arguments.archive.as_deref(), arguments.data.as_deref())?;
+    #[cfg(feature = "chain")]
     let mut witnesses = arguments.chain.as_ref().map(|dirs| Witnesses::repeat(&folder, dirs, arguments.data.as_deref())).transpose()?;
+    #[cfg(feature = "chain")]
     while replay.step_with(|verifier, record, body| witnesses.iter_mut().for_each(|witnesses| witnesses.follow(verifier, record, body)))? {}
+    #[cfg(not(feature = "chain"))]
+    while replay.step_with(|_, _, _| ())? {}
     founders.iter().try_for_each(|founders| replay::check_founders(&replay.verifier, founders))?;
     let start = replay.start;
     let (report, torn_bytes) = replay.finish()?;
@@ -54,8 +63,11 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
         let what = format!("the archive goes on after its last cosigned tree head, of size {}", report.certified_size);
         return Err(Failure::wrong(what, "it was interrupted or its end is damaged; `dstack audit archive` completes it"));
     }
-    let findings = witnesses.map(Witnesses::finish).transpose()?;
-    let mut text = print(&report, torn_bytes, founders.is_some(), findings.as_ref(), arguments.json);
+    #[cfg(feature = "chain")]
+    let findings = witnesses.map(Witnesses::finish).transpose()?.map(|findings| (json!(findings), findings.lines()));
+    #[cfg(not(feature = "chain"))]
+    let findings = None;
+    let mut text = print(&report, torn_bytes, founders.is_some(), findings, arguments.json);
     if start > 0 && !arguments.json {
         text += &format!(
             "note: the first {start} records precede the recovery; verify them on an old disk or archive, with the old genesis folder\n"
@@ -64,7 +76,8 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
     Ok(text)
 }
 
-fn print(report: &LogReport, torn_bytes: u64, is_anchored: bool, chain: Option<&Findings>, as_json: bool) -> String {
+/// `chain` has the findings about witnesses, as JSON and as text.
+fn print(report: &LogReport, torn_bytes: u64, is_anchored: bool, chain: Option<(serde_json::Value, String)>, as_json: bool) -> String {
     let root = hex::encode(report.log_root);
     if as_json {
         let table = |rows: &BTreeMap<&'static str, (u64, u64)>| -> serde_json::Map<String, serde_json::Value> {
@@ -77,7 +90,7 @@ fn print(report: &LogReport, torn_bytes: u64, is_anchored: bool, chain: Option<&
             "intents": table(&report.intents), "founders_compared": is_anchored,
             "combined": report.combined.iter().map(|(node, count)| (node.to_string(), json!(count))).collect::<serde_json::Map<_, _>>(),
         });
-        object.as_object_mut().into_iter().zip(chain).for_each(|(object, chain)| _ = object.insert("chain".to_owned(), json!(chain)));
+        object.as_object_mut().into_iter().zip(chain).for_each(|(object, (chain, _))| _ = object.insert("chain".to_owned(), chain));
         return format!("{object}\n");
     }
     let mut out = format!("log of {} records holds\n  root            {root}\n", report.size);
@@ -92,7 +105,7 @@ fn print(report: &LogReport, torn_bytes: u64, is_anchored: bool, chain: Option<&
     for (node, count) in &report.combined {
         out += &format!("    node {node:<8} combined {count} itself, under its signature\n");
     }
-    out.extend(chain.map(Findings::lines));
+    out.extend(chain.map(|(_, lines)| lines));
     let alone = report.size.saturating_sub(report.certified_size);
     if alone > 0 {
         out += &format!("note: the last {alone} records rest on this node alone\n");

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use dstack_authority::AuthorityError;
-use dstack_authority::chain::{Panel, Provider, SETTLED_LAG_S_MAX};
+use dstack_chain::{Panel, Provider, SETTLED_LAG_S_MAX};
 use dstack_onchain::{Address, address};
 use dstack_protocol::chain::Grant;
 use dstack_protocol::printable::line;

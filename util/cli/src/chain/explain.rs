@@ -1,7 +1,10 @@
 //! `dstack chain explain`: the question that a node would ask about a guest.
 
-use dstack_authority::chain::{ChainView, Panel};
+use std::sync::Arc;
+
+use dstack_authority::chain::ChainView;
 use dstack_authority::{Api, Authority, AuthorityError, BootInfo, Operation, Query, Settings};
+use dstack_chain::Panel;
 use dstack_onchain::abi::{App, Ownable};
 use dstack_onchain::{Address, address};
 use dstack_protocol::chain::{Block, ChainSettings};
@@ -73,7 +76,7 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
     let api = if arguments.boot_auth { Api::BootAuth } else { Api::Auto };
     let authority = Settings { url: None, api, timeout: TIMEOUT, lease: TIMEOUT, token: None, roots: Vec::new(), plain_http: false };
     let query = Query::new(info, Operation::AppGetKey, None, root_hashes(&nodes)?).at(Some(ChainView { settings, view }));
-    let (what, hint) = match Authority::new(authority)?.with_chain(chain).ask(&query, UnixMillis(0)) {
+    let (what, hint) = match Authority::new(authority)?.with_chain(Arc::new(chain)).ask(&query, UnixMillis(0)) {
         Ok(_) => return Ok(format!("block={}\nallowed=yes\n", view.head.number)),
         Err(AuthorityError::Denied { reason }) => {
             let (first, further) = (remedy(&reason, arguments, kms), further_reasons(&panel, &view.head, arguments, kms));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dstack_authority::chain::Owner;
+use dstack_chain::Owner;
 use dstack_onchain::abi::{Manager, Ownable};
 use dstack_onchain::functions::Role;
 use dstack_onchain::governance::{DEPLOYER, Governed, Plan, managers_of};

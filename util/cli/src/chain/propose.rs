@@ -1,6 +1,6 @@
 //! `dstack chain propose`: a call of a contract's owner, in the form that the contract's version and its owner need.
 
-use dstack_authority::chain::{Owner, Panel};
+use dstack_chain::{Owner, Panel};
 use dstack_onchain::abi::{App, Kms, Manager};
 use dstack_onchain::evm::Outcome;
 use dstack_onchain::functions::{self, Role};

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use dstack_authority::AuthorityError;
-use dstack_authority::chain::{Chain, History, Panel, ProviderUrl};
+use dstack_authority::chain::ProviderUrl;
+use dstack_chain::{Chain, History, Panel};
 use dstack_onchain::{Address, CallError};
 use dstack_protocol::Wire as _;
 use dstack_protocol::chain::{ChainSettings, Grant, View};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use dstack_authority::chain::{Member, Owner};
+use dstack_chain::{Member, Owner};
 use dstack_onchain::abi::{Manager, Ownable};
 use dstack_onchain::functions::{Role, selector};
 use dstack_onchain::{Address, address, keccak256};

@@ -2,18 +2,22 @@
 //!
 //! The line alone is accepted too, so that `age -d` can open the file with any of its plugins.
 
-use std::error::Error;
-use std::io::{Read as _, Write as _};
-use std::path::{Path, PathBuf};
+#[cfg(feature = "age")]
+mod encrypted;
 
-use age::secrecy::{ExposeSecret as _, SecretString};
+use std::path::PathBuf;
+
 use clap::Args;
 use dstack_protocol::Wire as _;
-use dstack_secret::{Secret, SecretBytes};
+use dstack_secret::Secret;
 use dstack_threshold::custodian_key::CustodianKey;
 
-use crate::failure::{CommandResult, Failure};
+#[cfg(feature = "age")]
+pub(super) use self::encrypted::{Keygen, generate};
+use crate::failure::Failure;
 use crate::files;
+#[cfg(not(feature = "age"))]
+pub(super) use crate::not_built::Arguments as Keygen;
 
 pub(super) const HELP: &str = "Asks for a passphrase, unless --recipient or --passphrase-file is given. Hand the printed public key to the
 operators. Keep copies of the file away from the cluster and from the other custodians.
@@ -24,26 +28,10 @@ plugin, and give `--key <(age -d …) --memory FILE` to the other commands.
 Example: dstack custodian keygen --out carol.age";
 
 const PREFIX: &[u8] = b"DSTACK-CUSTODIAN-KEY-1 ";
-const LINE_BYTES: usize = PREFIX.len() + 64 + 1;
 const FILE_BYTES_MAX: usize = 64 * 1024;
-/// The scrypt work factors of the `age` program. The library would measure this machine, and a slower one could then refuse the file.
-const WORK_FACTOR: u8 = 18;
-const WORK_FACTOR_MAX: u8 = 22;
 
 #[derive(Args)]
-pub(crate) struct Keygen {
-    /// Key file to create.
-    #[arg(long)]
-    out: PathBuf,
-    /// Encrypt to this age recipient (age1…) instead of a passphrase; may be repeated.
-    #[arg(long = "recipient", conflicts_with = "passphrase_file")]
-    recipients: Vec<age::x25519::Recipient>,
-    /// Read the passphrase from the first line of this file.
-    #[arg(long)]
-    passphrase_file: Option<PathBuf>,
-}
-
-#[derive(Args)]
+#[cfg_attr(not(feature = "age"), allow(dead_code, reason = "only decryption reads some of the options"))]
 pub(crate) struct KeyFile {
     /// Custodian's key file.
     #[arg(long)]
@@ -56,31 +44,9 @@ pub(crate) struct KeyFile {
     passphrase_file: Option<PathBuf>,
 }
 
-pub(super) fn generate(arguments: &Keygen) -> CommandResult {
-    let mut recipients: Vec<Box<dyn age::Recipient>> =
-        arguments.recipients.iter().map(|recipient| Box::new(recipient.clone()) as _).collect();
-    if recipients.is_empty() {
-        let file = arguments.passphrase_file.as_deref();
-        let chosen = passphrase(file, "new passphrase: ")?;
-        if file.is_none() && passphrase(None, "repeat it: ")?.expose_secret() != chosen.expose_secret() {
-            return Err(Failure::usage("the passphrases differ", "run the command again"));
-        }
-        let mut recipient = age::scrypt::Recipient::new(chosen);
-        recipient.set_work_factor(WORK_FACTOR);
-        recipients.push(Box::new(recipient));
-    }
-    let seed = random()?;
-    let file =
-        encrypt(&seed, &recipients).map_err(|error| Failure::unable(format!("cannot encrypt the key: {error}"), "check the recipients"))?;
-    files::write_secret(&arguments.out, &SecretBytes::take(file))?;
-    Ok(public_line(&CustodianKey::new(&seed)))
-}
-
-fn encrypt(seed: &Secret<32>, recipients: &[Box<dyn age::Recipient>]) -> Result<Vec<u8>, Box<dyn Error>> {
-    let digits = Secret::<64>::try_from_fn(|digits| seed.expose(|seed| hex::encode_to_slice(seed, digits)))?;
-    let mut writer = age::Encryptor::with_recipients(recipients.iter().map(|recipient| &**recipient as _))?.wrap_output(Vec::new())?;
-    digits.expose(|digits| [PREFIX, digits, b"\n"].into_iter().try_for_each(|part| writer.write_all(part)))?;
-    Ok(writer.finish()?)
+#[cfg(not(feature = "age"))]
+pub(super) fn generate(_arguments: &Keygen) -> crate::failure::CommandResult {
+    Err(crate::not_built::failure("age"))
 }
 
 impl KeyFile {
@@ -94,40 +60,15 @@ impl KeyFile {
         Ok(CustodianKey::new(&seed.map_err(|_| self.unopened("it holds no custodian key"))?))
     }
 
-    fn decrypt(&self, file: &[u8]) -> Result<SecretBytes, Failure> {
-        let decryptor = age::Decryptor::new(file).map_err(|error| self.unopened(error))?;
-        let identities = match &self.identity {
-            Some(path) => {
-                let identities = files::read_secret(path, FILE_BYTES_MAX)?.expose(|text| age::IdentityFile::from_buffer(text));
-                identities.map_err(|error| self.unopened(error))?.into_identities().map_err(|error| self.unopened(error))?
-            }
-            None if decryptor.is_scrypt() => {
-                let mut identity = age::scrypt::Identity::new(passphrase(self.passphrase_file.as_deref(), "passphrase: ")?);
-                identity.set_max_work_factor(WORK_FACTOR_MAX);
-                vec![Box::new(identity) as _]
-            }
-            None => return Err(self.unopened("it is encrypted to a recipient")),
-        };
-        let mut reader = decryptor.decrypt(identities.iter().map(|identity| &**identity as _)).map_err(|error| self.unopened(error))?;
-        SecretBytes::try_from_fn(LINE_BYTES, |line| reader.read_exact(line)).map_err(|error| self.unopened(error))
+    #[cfg(not(feature = "age"))]
+    fn decrypt(&self, _file: &[u8]) -> Result<dstack_secret::SecretBytes, Failure> {
+        Err(crate::not_built::failure("age"))
     }
 
     fn unopened(&self, why: impl std::fmt::Display) -> Failure {
         let hint = "give the file that `dstack custodian keygen` made, with its passphrase or with --identity";
         Failure::wrong(format!("cannot open {}: {why}", self.key.display()), hint)
     }
-}
-
-fn passphrase(file: Option<&Path>, prompt: &str) -> Result<SecretString, Failure> {
-    let text = match file {
-        Some(path) => files::read_secret(path, FILE_BYTES_MAX)?,
-        None => {
-            let unasked = |error| Failure::usage(format!("cannot ask for a passphrase: {error}"), "use a terminal, or --passphrase-file");
-            SecretBytes::take(rpassword::prompt_password(prompt).map_err(unasked)?.into_bytes())
-        }
-    };
-    let line = text.expose(|text| std::str::from_utf8(text).ok()?.lines().next().filter(|line| !line.is_empty()).map(SecretString::from));
-    line.ok_or_else(|| Failure::usage("the passphrase is empty or not UTF-8", "give one line of text"))
 }
 
 pub(super) fn public_line(key: &CustodianKey) -> String {

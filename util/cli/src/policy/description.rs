@@ -139,8 +139,13 @@ pub(super) fn body(action: &Action) -> Vec<Field> {
 pub(crate) fn chain_fields(settings: &ChainSettings) -> Vec<Field> {
     let ChainSettings { chain_id, kms_contract, age_s, renew_s, grant, quorum, hosts } = settings;
     let believed = if *quorum == 1 { "ANY ONE of these hosts".to_owned() } else { format!("{quorum} equal answers of these hosts") };
+    // The mixed case of EIP-55 needs the chain's library.
+    #[cfg(feature = "chain")]
+    let contract = dstack_onchain::Address::from(*kms_contract);
+    #[cfg(not(feature = "chain"))]
+    let contract = format!("0x{}", hex::encode(kms_contract));
     vec![
-        Field::one("contract", format!("{} on chain {chain_id}", dstack_onchain::Address::from(*kms_contract))),
+        Field::one("contract", format!("{contract} on chain {chain_id}")),
         Field::new("believes", [believed].into_iter().chain(hosts.iter().cloned())),
         Field::one("allows", format!("by the {} block", grant.name())),
         Field::one("freshness", format!("looks for a new block after {renew_s} s, and stops after {age_s} s without one")),

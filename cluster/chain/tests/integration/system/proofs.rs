@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use cpu_time::ThreadTime;
 use dstack_anvil::CHAIN_ID;
-use dstack_authority::chain::{Chain, Panel, Topic, Witnesses};
+use dstack_authority::chain::{ChainReader as _, Topic};
 use dstack_authority::{AuthorityError, Operation};
+use dstack_chain::{Chain, Panel, Witnesses};
 use dstack_onchain::abi::{AppBootInfo, Epoch, Kms, KmsWithoutTickets, Request, RequestWithoutTicket, revert_reason};
 use dstack_onchain::evm::{GAS_MAX, Outcome};
 use dstack_onchain::witness::{self, Approval, FOLDER, allowed_guest};
@@ -219,7 +220,7 @@ fn a_hostile_app_contract_is_denied_within_50_ms_of_processor_time() {
             assert!(reason.chars().count() <= 256 && !reason.contains(char::is_control), "{reason:?}");
             assert!(misdeed != 8 || reason == "the contract reverted:  [2Jno ", "{reason:?}");
         }
-        assert!(w.authority.chain().unwrap().providers().iter().all(|provider| provider.standing().deviations == 0));
+        assert!(w.chain.providers().iter().all(|provider| provider.standing().deviations == 0));
 
         // Its code goes between two views.
         w.says("yes");
@@ -236,7 +237,7 @@ fn providers_that_all_lie_about_the_state_allow_nothing() {
     let refuses = |w: &mut World| {
         w.authority = authority(&w.relays);
         w.says("contradicted the state root, and gave no proof of");
-        assert!(w.authority.chain().unwrap().providers().iter().all(|provider| provider.standing().deviations > 0));
+        assert!(w.chain.providers().iter().all(|provider| provider.standing().deviations > 0));
     };
     w.relays.iter().for_each(|relay| relay.prove_at(json!(allowed_at)));
     refuses(&mut w);
@@ -329,8 +330,7 @@ fn a_node_without_proofs_of_its_own_takes_a_peers_and_gains_nothing_false() {
     w.relays.iter().for_each(|relay| relay.withhold_state());
     let holder = authority(&w.relays);
     assert!(holder.ask_with(&allowed, NOW, Some(&|_| Some(vec![0xff; 99]))).unwrap_err().to_string().starts_with("no provider proves"));
-    let coordinator =
-        |topic: &Topic| Some(w.authority.chain().unwrap().proofs_used(topic)).inspect(|proofs| _ = sent.replace(proofs.clone()));
+    let coordinator = |topic: &Topic| Some(w.chain.proofs_used(topic)).inspect(|proofs| _ = sent.replace(proofs.clone()));
     holder.ask_with(&allowed, NOW, Some(&coordinator)).unwrap();
     eprintln!("the peer sent {} bytes", sent.borrow().len());
 

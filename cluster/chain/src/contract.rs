@@ -3,6 +3,9 @@
 //! Never: pads a hash; lets an app's contract decide which function is called.
 //! Source: dstack/on-chain.md §1, §7; dstack/0.6.7.md §12.
 
+use dstack_authority::answer::{self, About, Authorization, ChainHash, FOR_TICKETS, Verdict};
+use dstack_authority::chain::{ChainView, Peer};
+use dstack_authority::{Api, AuthorityError, Operation, Query, printable};
 use dstack_onchain::abi::{AppBootInfo, Epoch, Kms, KmsWithoutTickets, Request, RequestWithoutTicket, revert_reason};
 use dstack_onchain::evm::{Execution, Outcome};
 use dstack_onchain::witness::Witness;
@@ -12,10 +15,7 @@ use dstack_protocol::{AppId, Platform};
 
 use super::client::Chain;
 use super::panel::Panel;
-use super::proofs::{Peer, Session};
-use crate::answer::{self, About, Authorization, ChainHash, FOR_TICKETS, Verdict};
-use crate::error::{AuthorityError, printable};
-use crate::query::{Api, ChainView, Operation, Query};
+use super::proofs::Session;
 
 /// The functions that a contract has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,7 @@ struct Contract<'a> {
 }
 
 impl Chain {
-    pub(crate) fn decide(&self, view: &ChainView, query: &Query, api: Api, peer: Option<Peer<'_>>) -> Result<Verdict, AuthorityError> {
+    pub(crate) fn verdict(&self, view: &ChainView, query: &Query, api: Api, peer: Option<Peer<'_>>) -> Result<Verdict, AuthorityError> {
         let AppBootInfo { appId: app, deviceId: device, .. } = request(query)?.info;
         let (panel, mut witnesses) = (self.panel(&view.settings)?, Vec::new());
         let mut at = |block, query: &Query| {
@@ -62,7 +62,7 @@ impl Chain {
         Ok((current, gateway))
     }
 
-    pub(crate) fn about(&self, view: &ChainView) -> Result<About, AuthorityError> {
+    pub(crate) fn description(&self, view: &ChainView) -> Result<About, AuthorityError> {
         let panel = self.panel(&view.settings)?;
         let mut contract = Contract::new(&panel, view, &view.view.head, Default::default(), None)?;
         let has_epochs = contract.version != Version::Plain;
@@ -81,7 +81,7 @@ impl Chain {
     }
 
     /// An app that is not registered is at epoch 0.
-    pub(crate) fn app_epoch(&self, view: &ChainView, app_id: &AppId) -> Result<u32, AuthorityError> {
+    pub(crate) fn current_app_epoch(&self, view: &ChainView, app_id: &AppId) -> Result<u32, AuthorityError> {
         let (panel, app) = (self.panel(&view.settings)?, app_id.0.into());
         Contract::new(&panel, view, &view.view.head, (app, B256::ZERO), None)?.read(&Kms::currentAppEpochCall { app })?.map_or(Ok(0), epoch)
     }
@@ -151,7 +151,7 @@ impl<'a> Contract<'a> {
 
     fn decide(&mut self, query: &Query, api: Api) -> Result<Verdict, AuthorityError> {
         let version = if api == Api::BootAuth { Version::Plain } else { self.version };
-        if query.launch_ticket_hash.is_some() && version != Version::Tickets {
+        if query.launch_ticket_hash().is_some() && version != Version::Tickets {
             return Err(AuthorityError::Version { needed: FOR_TICKETS, got: "a function that would ignore the ticket".to_owned() });
         }
         let (mut request, is_kms) = (request(query)?, query.operation == Operation::KmsServe);
@@ -222,6 +222,6 @@ fn request(query: &Query) -> Result<Request, AuthorityError> {
         requestedAppEpoch: wanted(query.epochs().map(|epochs| epochs.app)),
         requestedRootEpoch: wanted(query.epochs().map(|epochs| epochs.root)),
         teeVariant: info.tee_variant.to_owned(),
-        launchTicketHash: query.launch_ticket_hash.as_deref().map_or(Ok([0; 32]), |hash| whole("launchTicketHash", hash))?.into(),
+        launchTicketHash: query.launch_ticket_hash().map_or(Ok([0; 32]), |hash| whole("launchTicketHash", hash))?.into(),
     })
 }

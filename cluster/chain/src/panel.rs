@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Instant;
 
+use dstack_authority::AuthorityError;
 use dstack_onchain::Address;
 use dstack_protocol::chain::Block;
 use dstack_runtime::guard::THREAD_NAME_PREFIX;
@@ -12,7 +13,6 @@ use serde_json::{Value, json};
 
 use super::proofs::Store;
 use super::provider::{Fault, Provider, lock, quantity};
-use crate::error::AuthorityError;
 
 /// Providers of one chain, of which a quorum must agree.
 pub struct Panel {

@@ -5,6 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, OnceLock};
 
+use dstack_authority::AuthorityError;
+use dstack_authority::chain::{Peer, Topic};
 use dstack_onchain::evm::{Call, Execution, GAS_MAX, Outcome};
 use dstack_onchain::state::{PROOF_BYTES_MAX, Preimages, ProofError, ProvenState, Wanted};
 use dstack_onchain::{Address, B256, Bytes, SolCall, U256};
@@ -17,7 +19,6 @@ use serde_json::{Value, json};
 use super::blocks::CATCH_UP;
 use super::panel::{Answers, Panel, at, prefixed};
 use super::provider::{Fault, bytes, list, lock};
-use crate::error::AuthorityError;
 
 /// Size of each of the cache's two generations, bytes.
 const GENERATION_BYTES: usize = 16 * 1024 * 1024;
@@ -30,10 +31,6 @@ const SLOTS_AT_ONCE: usize = 64;
 /// Limit on the requests that one provider's access list causes.
 const HINTS_MAX: usize = 8;
 
-/// A block's hash and an app's id.
-pub type Topic = [u8; 52];
-/// Returns the encoded preimages that the requesting node has used for a topic. It may block for a short time.
-pub type Peer<'a> = &'a dyn Fn(&Topic) -> Option<Vec<u8>>;
 /// The result of a request, for all calls that wait for it.
 type Flight = Arc<OnceLock<Result<Preimages, AuthorityError>>>;
 

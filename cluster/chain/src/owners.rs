@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use dstack_authority::AuthorityError;
 use dstack_onchain::abi::{Manager, Ownable, Safe};
 use dstack_onchain::functions::{self, Role};
 use dstack_onchain::governance::{manager_code, managers_of};
@@ -12,7 +13,6 @@ use serde_json::{Value, json};
 
 use super::panel::{Panel, prefixed};
 use super::provider::{Fault, bytes, list};
-use crate::error::AuthorityError;
 
 /// Limit on the requests for logs in one update. Providers commonly give 10,000 blocks at once, which makes a month of an OP-stack chain.
 const LOG_REQUESTS_MAX: usize = 150;

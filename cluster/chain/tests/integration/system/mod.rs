@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dstack_anvil::{Anvil, CHAIN_ID, Contracts, HOSTS, Relay, kit};
-use dstack_authority::chain::{Chain, ChainView, History, Panel, Witnesses};
+use dstack_authority::chain::ChainView;
 use dstack_authority::{Allowed, Api, Authority, AuthorityError, BootInfo, Operation, Query, Settings};
+use dstack_chain::{Chain, History, Panel, Witnesses};
 use dstack_onchain::Address;
 use dstack_processes::{ClusterError, until};
 use dstack_protocol::authorization::{KeyEpochs, LaunchTicket, root_chain_hashes};
@@ -19,10 +20,12 @@ use serde_json::{Value, json};
 const IMAGE: &str = "1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a";
 const COMPOSE: &str = "c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0";
 const NOW: UnixMillis = UnixMillis(0);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct World {
     anvil: Anvil,
     relays: Vec<Relay>,
+    chain: Arc<Chain>,
     authority: Authority,
     settings: ChainSettings,
     contracts: Contracts,
@@ -35,7 +38,16 @@ impl World {
         let (contracts, relays, hosts) = (anvil.contracts(version).unwrap(), anvil.relays().unwrap(), HOSTS.map(str::to_owned).into());
         let kms_contract = contracts.kms.into_array();
         let settings = ChainSettings { chain_id: CHAIN_ID, kms_contract, age_s: 30, renew_s: 5, grant: Grant::Head, quorum: 2, hosts };
-        Some(Self { authority: authority(&relays), anvil, relays, settings, contracts, has_epochs: version >= "0.6.4" })
+        let chain = Arc::new(chain(&relays));
+        Some(Self {
+            authority: authority_on(Arc::clone(&chain)),
+            chain,
+            anvil,
+            relays,
+            settings,
+            contracts,
+            has_epochs: version >= "0.6.4",
+        })
     }
 
     fn allowing(version: &str) -> Option<Self> {
@@ -64,11 +76,11 @@ impl World {
     }
 
     fn panel(&self) -> Panel {
-        self.authority.chain().unwrap().panel(&self.settings).unwrap()
+        self.chain.panel(&self.settings).unwrap()
     }
 
     fn view(&self) -> Result<ChainView, AuthorityError> {
-        let view = self.authority.chain().unwrap().panel(&self.settings)?.observe(self.settings.grant, None)?;
+        let view = self.chain.panel(&self.settings)?.observe(self.settings.grant, None)?;
         Ok(ChainView { settings: self.settings.clone(), view })
     }
 
@@ -112,10 +124,17 @@ fn authority(relays: &[Relay]) -> Authority {
 }
 
 fn authority_with(relays: &[Relay], witnesses: Option<Witnesses>) -> Authority {
-    let (timeout, api) = (Duration::from_secs(20), Api::Auto);
-    let settings = Settings { url: None, api, timeout, lease: timeout, token: None, roots: Vec::new(), plain_http: false };
-    let chain = Chain::new(relays.iter().map(|relay| (relay.url().parse().unwrap(), None)), timeout).unwrap();
-    Authority::new(settings).unwrap().with_chain(chain.with_witnesses(witnesses))
+    authority_on(Arc::new(chain(relays).with_witnesses(witnesses)))
+}
+
+fn authority_on(chain: Arc<Chain>) -> Authority {
+    let settings =
+        Settings { url: None, api: Api::Auto, timeout: TIMEOUT, lease: TIMEOUT, token: None, roots: Vec::new(), plain_http: false };
+    Authority::new(settings).unwrap().with_chain(chain)
+}
+
+fn chain(relays: &[Relay]) -> Chain {
+    Chain::new(relays.iter().map(|relay| (relay.url().parse().unwrap(), None)), TIMEOUT).unwrap()
 }
 
 #[test]
@@ -187,7 +206,7 @@ fn one_provider_that_lies_is_outvoted_and_named() {
         w.relays[0].falsify(method, place, value);
         assert_eq!(w.view().as_ref(), Ok(&truth));
         w.says("Compose hash not allowed");
-        let providers = w.authority.chain().unwrap().providers();
+        let providers = w.chain.providers();
         until("the liar's name", Duration::from_secs(20), || {
             let standing = providers[0].standing();
             let is_named = standing.deviations > 0 && sentence == "contradicted" || standing.problem.as_deref() == Some(sentence);
@@ -366,9 +385,16 @@ fn with_silent_provider(w: &World, limit: Duration) -> (Panel, std::sync::mpsc::
 fn the_first_view_does_not_wait_out_a_silent_provider_where_the_others_agree() {
     let Some(w) = World::allowing("0.5") else { return };
     let (settled, limit) = (w.view().unwrap().view.settled, Duration::from_secs(12));
-    let ((panel, _silence), begun) = (with_silent_provider(&w, limit), std::time::Instant::now());
-    assert_eq!(panel.observe(Grant::Head, None).unwrap().settled, settled);
-    assert!(begun.elapsed() < limit);
+    // A busy machine can delay one attempt. Code that waits out the provider fails them all, because each has a new panel.
+    until("a first view in less than the time limit", Duration::from_secs(120), || {
+        let ((panel, _silence), begun) = (with_silent_provider(&w, limit), std::time::Instant::now());
+        let view = panel.observe(Grant::Head, None);
+        let is_prompt = begun.elapsed() < limit;
+        is_prompt
+            .then(|| assert_eq!(view.unwrap().settled, settled))
+            .ok_or(ClusterError::Unexpected { from: "the panel".into(), got: "a late view".into() })
+    })
+    .unwrap();
 }
 
 #[test]

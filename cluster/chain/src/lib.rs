@@ -6,6 +6,8 @@
 //! Never: believes one provider, or takes a provider's word for the result of a call.
 //! Source: ADR 0069; ADR 0070.
 
+#![forbid(unsafe_code)]
+
 mod blocks;
 mod client;
 mod contract;
@@ -19,7 +21,5 @@ pub use self::blocks::SETTLED_LAG_S_MAX;
 pub use self::client::Chain;
 pub use self::owners::{History, Member, Owner, WaitingCall};
 pub use self::panel::Panel;
-pub use self::proofs::{Peer, Topic};
-pub use self::provider::{Provider, ProviderUrl, Standing};
+pub use self::provider::Provider;
 pub use self::witnesses::Witnesses;
-pub use crate::query::ChainView;

@@ -3,19 +3,15 @@
 //! Never: shows more of its URL than the host, because the rest often is a key; accepts other roots than those of the Web PKI.
 
 use std::fmt;
-use std::str::FromStr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use dstack_http::{Client, Config, Destinations, HeaderValue, HttpError, Uri};
-use dstack_protocol::sign::host_is_well_formed;
+use dstack_authority::chain::{ProviderUrl, Standing};
+use dstack_authority::{AuthorityError, bearer, printable};
+use dstack_http::{Client, Config, Destinations, HeaderValue, HttpError};
 use dstack_secret::SecretBytes;
-use serde::Serialize;
 use serde_json::{Value, json};
-
-use crate::error::{AuthorityError, printable};
-use crate::http::{bearer, is_loopback_host};
 
 const ANSWER_BYTES_MAX: u64 = 1024 * 1024;
 /// Whoever schedules a call chooses the length of its log, and must not hide it thereby.
@@ -28,42 +24,6 @@ const PAUSE_S_MAX: u64 = 30;
 /// How long a provider counts as slow after it has taken half its time limit for a block. An idle node asks more often than that.
 const SLOW_FOR: Duration = Duration::from_secs(300);
 const SHOWN_CHARS: usize = 120;
-
-/// The URL of a provider. It is shown and serialized as its host.
-#[derive(Clone, PartialEq, Eq)]
-pub struct ProviderUrl {
-    host: String,
-    url: Arc<SecretBytes>,
-}
-
-impl FromStr for ProviderUrl {
-    type Err = AuthorityError;
-
-    fn from_str(url: &str) -> Result<Self, AuthorityError> {
-        let uri = url.parse::<Uri>().ok().filter(|uri| uri.scheme().is_some());
-        let host = uri.as_ref().and_then(Uri::host).unwrap_or_default().trim_matches(['[', ']']).to_ascii_lowercase();
-        let wrong = |why| Err(AuthorityError::Address { url: printable(&host, SHOWN_CHARS), why });
-        match uri.as_ref().filter(|_| host_is_well_formed(&host)).map(|uri| (uri.scheme_str(), uri.authority())) {
-            None => wrong("a provider's URL needs https and a host"),
-            Some((_, Some(authority))) if authority.as_str().contains('@') => wrong("names a user; give a token instead"),
-            Some((Some("https"), _)) => Ok(Self { host, url: Arc::new(SecretBytes::take(url.into())) }),
-            Some((Some("http"), _)) if is_loopback_host(&host) => Ok(Self { host, url: Arc::new(SecretBytes::take(url.into())) }),
-            Some(_) => wrong("http only to this machine's own addresses, else anybody on the way could say yes; use https"),
-        }
-    }
-}
-
-impl fmt::Debug for ProviderUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.host)
-    }
-}
-
-impl Serialize for ProviderUrl {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.host)
-    }
-}
 
 /// Why a request has no result.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,16 +43,6 @@ impl fmt::Display for Fault {
             Self::Other(what) => f.write_str(what),
         }
     }
-}
-
-/// What a provider has done so far.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Standing {
-    pub host: String,
-    /// What was wrong with its last answer.
-    pub problem: Option<String>,
-    /// Number of its answers that contradicted a quorum or a state root.
-    pub deviations: u64,
 }
 
 pub struct Provider {
@@ -119,14 +69,14 @@ impl Provider {
             read_timeout: None,
             total_timeout: timeout,
         });
-        let standing = Mutex::new(Standing { host: url.host.clone(), ..Standing::default() });
+        let standing = Mutex::new(Standing { host: url.host().to_owned(), ..Standing::default() });
         let (chain_id, running, paused_until, slow_at) = Default::default();
         Self { url, token, client, chain_id, running, paused_until, timeout, slow_at, standing }
     }
 
     #[must_use]
     pub fn host(&self) -> &str {
-        &self.url.host
+        self.url.host()
     }
 
     #[must_use]
@@ -197,7 +147,7 @@ impl Provider {
             HttpError::Timeout => Fault::Other("did not answer in time".to_owned()),
             other => Fault::Other(format!("is unreachable: {}", self.shown(&other.to_string()))),
         };
-        let post = || self.url.url.expose(|url| self.client.post_json(&String::from_utf8_lossy(url), token.clone(), body.as_bytes()));
+        let post = || self.url.secret().expose(|url| self.client.post_json(&String::from_utf8_lossy(url), token.clone(), body.as_bytes()));
         // The provider may have closed a connection that was kept.
         let answer = post().or_else(|error| if error == HttpError::Timeout { Err(error) } else { post() }).map_err(failed)?;
         let status = answer.status();
@@ -222,7 +172,7 @@ impl Provider {
         let hide = |text: String, secret: &[u8]| text.replace(&*String::from_utf8_lossy(secret), "…");
         let text = self
             .url
-            .url
+            .secret()
             .expose(|url| url.split(|byte| b"/?&=".contains(byte)).skip(3).filter(|part| part.len() >= 8).fold(text.to_owned(), hide));
         let without = |token: &SecretBytes| token.expose(|token| hide(text.clone(), token));
         printable(&self.token.as_ref().map_or_else(|| text.clone(), without), SHOWN_CHARS)

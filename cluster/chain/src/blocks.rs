@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use dstack_authority::AuthorityError;
 use dstack_protocol::chain::{Block, Grant, View};
 use serde_json::{Value, json};
 
 use super::panel::Panel;
 use super::provider::{Fault, bytes, quantity};
-use crate::error::AuthorityError;
 
 /// How long a provider is given to get a block that others have.
 pub(super) const CATCH_UP: Duration = Duration::from_millis(300);
