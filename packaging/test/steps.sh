@@ -237,6 +237,12 @@ upgrade() {
     xargs ls -d < kept
     [ ! -e /etc/dstack-kms/node.toml ]
     [ -z "$(find /etc/systemd -xtype l)" ]
+
+    # The node without the chain has a package too, and refuses a chain by name.
+    dpkg --install /mnt/packages/without-chain/dstack-kms_*+nochain_*.deb
+    printf '[authority]\nkind = "chain"\n' >> /etc/dstack-kms/node.toml
+    ends_with 1 dstack-kms --config /etc/dstack-kms/node.toml --check-config 2> errors
+    grep -F 'expected a build with feature `chain`' errors
 }
 
 "$1"

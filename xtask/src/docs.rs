@@ -1,4 +1,4 @@
-//! Generated documents: refusal codes, metrics with their dashboard and alerts, and the tables of other pages.
+//! Generated documents: refusal codes, metrics with their dashboard and alerts, the tables of other pages, and the crates of the node.
 //!
 //! Owns: reading the two tables and writing Markdown. Never: invents a text; what is not in a table is not documented, and `tidy` refuses a
 //! document that is not fresh.
@@ -13,6 +13,7 @@ use crate::attestation_tables;
 use crate::methods;
 use crate::metric::Metric;
 use crate::monitoring;
+use crate::node_crates;
 use crate::shell::Shell;
 use crate::tidy::files;
 
@@ -37,6 +38,7 @@ pub(crate) fn generated(root: &Path) -> anyhow::Result<Vec<(PathBuf, String)>> {
         (PathBuf::from("docs/metrics.md"), metrics_page(&metrics)),
         (PathBuf::from(attestation_tables::PAGE), attestation_tables::page(root)?),
         (PathBuf::from(methods::PAGE), methods::page(root)?),
+        (PathBuf::from(node_crates::FILE), node_crates::list(root)?),
     ];
     documents.extend(monitoring::generated(&metrics)?);
     Ok(documents)

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 
-use super::Workshop;
+use super::{Workshop, manual};
 
 pub(super) struct Package {
     /// As in `packaging/debian/control`.
@@ -64,8 +64,8 @@ pub(super) const PACKAGES: &[Package] = &[
 const MANUALS: &str = "usr/share/man/man1";
 
 impl Package {
-    /// Fills `tree`, a folder in the workshop.
-    pub(super) fn stage(&self, workshop: &Workshop<'_>, tree: &str) -> anyhow::Result<()> {
+    /// Fills `tree`, a folder in the workshop, with the programs of the folder `programs`.
+    pub(super) fn stage(&self, workshop: &Workshop<'_>, programs: &Path, tree: &str) -> anyhow::Result<()> {
         let (root, at) = (workshop.shell.root(), workshop.work.join(tree));
         let docs = format!("usr/share/doc/{}", self.name);
         for folder in ["DEBIAN", "usr/bin", MANUALS, &docs] {
@@ -74,16 +74,9 @@ impl Package {
         for name in self.programs {
             let program = at.join("usr/bin").join(name);
             let mut strip = workshop.command("strip", &["--remove-section=.comment", "-o"]);
-            strip.arg(&program).arg(workshop.programs.join(name));
+            strip.arg(&program).arg(programs.join(name));
             workshop.shell.read(strip)?;
-            // Without the environment, because the pages would show the values of its variables.
-            let mut manuals = workshop.shell.command(&program, &["--write-manual-pages"]);
-            manuals.arg(at.join(MANUALS)).env_clear();
-            workshop.shell.read(manuals)?;
-        }
-        for page in fs::read_dir(at.join(MANUALS))? {
-            let page = page?.path();
-            fs::write(&page, keep_layout_of_notes(&fs::read_to_string(&page)?))?;
+            manual::write(workshop.shell, &program, &[name], &at.join(MANUALS))?;
         }
         for (shell, to) in self.completions {
             let script = workshop.shell.read(workshop.shell.command(at.join("usr/bin/dstack"), &["completion", shell]))?;
@@ -113,9 +106,4 @@ impl Package {
 fn make_parent(file: &Path) -> anyhow::Result<()> {
     let folder = file.parent().context("a staged file has a folder")?;
     fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))
-}
-
-/// clap_mangen lets roff fill the text behind the options, which would join the lines of examples.
-fn keep_layout_of_notes(page: &str) -> String {
-    page.replace("\n.SH EXTRA\n", "\n.SH NOTES\n.nf\n")
 }

@@ -8,10 +8,11 @@ use std::path::PathBuf;
 use anyhow::{Context as _, ensure};
 
 use crate::cache::{Cache, key};
-use crate::setup::Apt;
+use crate::setup::{self, Apt};
 use crate::shell::{Shell, is_ci};
 use crate::step::Step;
 use crate::tee::apt::{codename, own_archive};
+use crate::variants::PACKAGE_WITHOUT_CHAIN;
 
 const ROOT: &str = "debian-root";
 /// The TPM libraries are downloaded but not installed, so that apt has to follow the dependencies of our packages. Their names differ
@@ -26,13 +27,19 @@ const OPTIONS: &[&str] = &[
 /// The settings by which this machine reaches its archive.
 const APT_SETTINGS: [&str; 4] = ["Acquire::http", "Acquire::https", "Acquire::Check-Date", "Acquire::Check-Valid-Until"];
 
-/// Returns the variables that name the kit to the test. Without them it is skipped, which CI does not accept.
+/// Returns the variables that name the kit to the test. Without them it is skipped, which CI does not accept. The programs
+/// and the variants of the node must be built.
 pub(crate) fn variables(shell: &Shell, with_rogue: bool) -> anyhow::Result<Vec<(&'static str, PathBuf)>> {
     if with_rogue {
         super::check_refusal(shell, &shell.target().join("insecure-test/dstack-kms"))?;
     }
     match root(shell) {
-        Ok(root) => Ok(vec![("DSTACK_DEBIAN_ROOT", root), ("DSTACK_PACKAGES", super::run(shell, Some(&shell.target().join("debug")))?)]),
+        Ok(root) => {
+            setup::for_packages(shell)?;
+            let without_chain = PACKAGE_WITHOUT_CHAIN.test_folder(shell);
+            let packages = super::write(shell, &shell.target().join("debug"), Some(&without_chain), false)?;
+            Ok(vec![("DSTACK_DEBIAN_ROOT", root), ("DSTACK_PACKAGES", packages)])
+        }
         Err(cause) if is_ci() => Err(cause.context("no Debian root for the test of the packages")),
         Err(cause) => {
             eprintln!("package: no Debian root ({cause:#}); the test of the packages will be SKIPPED");

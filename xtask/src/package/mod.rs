@@ -6,6 +6,7 @@
 
 mod contents;
 pub(crate) mod kit;
+mod manual;
 
 use std::env;
 use std::fs;
@@ -17,13 +18,29 @@ use anyhow::{Context as _, bail, ensure};
 use self::contents::{PACKAGES, Package};
 use crate::setup;
 use crate::shell::Shell;
+use crate::variants::{self, Variant};
 
 /// The variables that only a node with feature `insecure-test-export` or `insecure-rogue` reads.
 const INSECURE_MARKS: [&str; 2] = ["DSTACK_INSECURE_EXPORT_FILE", "DSTACK_ROGUE_SOCKET"];
+/// The folder, beside the other packages, of the node's package without the chain.
+const WITHOUT_CHAIN: &str = "without-chain";
 
 /// Writes the packages to `target/package`, and returns that folder. Without `from` it builds the programs in the release profile.
 pub(crate) fn run(shell: &Shell, from: Option<&Path>) -> anyhow::Result<PathBuf> {
-    let programs = programs(shell, from)?;
+    setup::for_packages(shell)?;
+    if let Some(folder) = from {
+        return write(shell, &std::path::absolute(folder)?, None, false);
+    }
+    eprintln!("package: building in the release profile; the first time takes about 40 minutes on two cores");
+    let without_chain = variants::PACKAGE_WITHOUT_CHAIN.release(shell)?;
+    write(shell, &build(shell)?, Some(&without_chain), true)
+}
+
+/// Packages the programs of the folder `programs`, and the node of the folder `without_chain`.
+fn write(shell: &Shell, programs: &Path, without_chain: Option<&Path>, is_release: bool) -> anyhow::Result<PathBuf> {
+    for folder in [programs].into_iter().chain(without_chain) {
+        refuse_insecure(shell, &folder.join("dstack-kms"))?;
+    }
 
     let (work, out) = (shell.target().join("package-work"), shell.target().join("package"));
     for folder in [&work, &out] {
@@ -32,15 +49,17 @@ pub(crate) fn run(shell: &Shell, from: Option<&Path>) -> anyhow::Result<PathBuf>
         }
         fs::create_dir_all(folder)?;
     }
-    let is_release = from.is_none();
     // `~local` sorts before the release, which therefore replaces it.
     let version = format!("{}{}", env!("CARGO_PKG_VERSION"), if is_release { "" } else { "~local" });
-    let workshop = Workshop { shell, epoch_s: epoch_s(shell)?, programs, work, out, version, is_release };
+    let workshop = Workshop { shell, epoch_s: epoch_s(shell)?, work, out, version, is_release };
     workshop.describe_source()?;
     let mut files = Vec::new();
     for package in PACKAGES {
         eprintln!("package: {}", package.name);
-        files.push(workshop.deb(package)?);
+        files.push(workshop.deb(package, programs, false)?);
+        if let Some(folder) = without_chain.filter(|_| package.name == "dstack-kms") {
+            files.push(workshop.deb(package, folder, true)?);
+        }
     }
     files.push(workshop.archive()?);
     let mut sha256sum = shell.command("sha256sum", &[]);
@@ -52,19 +71,16 @@ pub(crate) fn run(shell: &Shell, from: Option<&Path>) -> anyhow::Result<PathBuf>
     Ok(workshop.out)
 }
 
-/// The folder of the programs: `from`, or else that of a release build.
-pub(crate) fn programs(shell: &Shell, from: Option<&Path>) -> anyhow::Result<PathBuf> {
+/// The node for an image: that of the folder `from`, or else a release build of `variant`.
+pub(crate) fn image_node(shell: &Shell, from: Option<&Path>, variant: Variant) -> anyhow::Result<PathBuf> {
     setup::for_packages(shell)?;
-    let programs = match from {
-        Some(folder) => std::path::absolute(folder)?,
-        None => build(shell)?,
-    };
-    refuse_insecure(shell, &programs.join("dstack-kms"))?;
-    Ok(programs)
+    let folder = from.map_or_else(|| variant.release(shell), |folder| Ok(std::path::absolute(folder)?))?;
+    let node = folder.join("dstack-kms");
+    refuse_insecure(shell, &node)?;
+    Ok(node)
 }
 
 fn build(shell: &Shell) -> anyhow::Result<PathBuf> {
-    eprintln!("package: building in the release profile; the first time takes about 25 minutes on two cores");
     // Not the whole workspace, whose tools would add their features to the dependencies of the node.
     let mut cargo = shell.cargo(&["build", "--locked", "--release", "--bins"]);
     for name in ["dstack-node", "dstack-cli", "dstack-guest", "dstack-util", "dstack-dev"] {
@@ -95,7 +111,6 @@ fn epoch_s(shell: &Shell) -> anyhow::Result<u64> {
 /// A folder in the layout that dpkg's tools expect: `debian/control`, and each package's files in `debian/NAME`.
 struct Workshop<'a> {
     shell: &'a Shell,
-    programs: PathBuf,
     work: PathBuf,
     out: PathBuf,
     version: String,
@@ -117,16 +132,23 @@ impl Workshop<'_> {
         Ok(fs::write(self.work.join("debian/control"), control)?)
     }
 
-    /// Builds one package, and returns the name of its file.
-    fn deb(&self, package: &Package) -> anyhow::Result<String> {
-        let tree = format!("debian/{}", package.name);
-        package.stage(self, &tree)?;
+    /// Builds one package, and returns the path of its file below the output folder.
+    fn deb(&self, package: &Package, programs: &Path, is_without_chain: bool) -> anyhow::Result<String> {
+        // Both nodes have one package name, so that dpkg treats a change between them as an upgrade, which keeps the configuration and
+        // the enabled units. The second lies in a folder of its own, so that `./dstack-*.deb` names only one.
+        let (version, folder) = match is_without_chain {
+            true => (format!("{}+nochain", self.version), format!("{WITHOUT_CHAIN}/")),
+            false => (self.version.clone(), String::new()),
+        };
+        fs::create_dir_all(self.out.join(&folder))?;
+        let tree = format!("debian/{folder}{}", package.name);
+        package.stage(self, programs, &tree)?;
         let variables = format!("-T{tree}.substvars");
         let programs = package.programs.iter().map(|program| format!("{tree}/usr/bin/{program}"));
         self.shell.read(with(self.command("dpkg-shlibdeps", &[&variables]), programs))?;
-        self.run("dpkg-gencontrol", &[&format!("-p{}", package.name), &format!("-P{tree}"), &variables])?;
+        self.run("dpkg-gencontrol", &[&format!("-p{}", package.name), &format!("-P{tree}"), &format!("-v{version}"), &variables])?;
         self.normalize(&tree)?;
-        let file = format!("{}_{}_{}.deb", package.name, self.version, self.run("dpkg", &["--print-architecture"])?);
+        let file = format!("{folder}{}_{version}_{}.deb", package.name, self.run("dpkg", &["--print-architecture"])?);
         let compression = if self.is_release { ["-Zxz", "-z6"] } else { ["-Zgzip", "-z1"] };
         let mut build = with(self.command("dpkg-deb", &["--root-owner-group"]), compression);
         build.args(["--build", &tree]).arg(self.out.join(&file));
