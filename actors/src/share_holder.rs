@@ -261,15 +261,15 @@ impl ShareHolderPool {
         names.filter(|(_, of)| *of == root).map(|(epoch, _)| *epoch).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Wipes the shares of all epochs before `epoch`, and the pairs of a generation that has no others. One that is being used is wiped after
-    /// that use.
-    pub(crate) fn erase_before(&self, epoch: Epoch) {
-        writing(&self.shares).retain(|_, shares| {
+    /// Wipes the shares of all epochs before `epoch` and of all generations before `oldest`, and the pairs of a generation that has no
+    /// others. One that is being used is wiped after that use.
+    pub(crate) fn erase_before(&self, epoch: Epoch, oldest: Generation) {
+        writing(&self.shares).retain(|generation, shares| {
             shares.kept.retain(|(of, _), _| *of >= epoch);
             shares.prf.take_if(|share| share.epoch() < epoch);
             shares.ca.take_if(|share| share.id().epoch < epoch);
             shares.id.take_if(|share| share.id().epoch < epoch);
-            !shares.kept.is_empty()
+            *generation >= oldest && !shares.kept.is_empty()
         });
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dstack_protocol::codec::sha256;
-use dstack_protocol::{ClusterId, Epoch, RootTag, Seat};
+use dstack_protocol::{ClusterId, Epoch, Generation, RootTag, Seat};
 use dstack_secret::{Locked, Secret};
 use dstack_threshold::node_key::NodeKey;
 use dstack_threshold::share_file::ShareName;
@@ -53,11 +53,11 @@ pub trait ShareFiles: Send + Sync {
     /// # Errors
     /// A description of the failure. The node reports Ready only after a later call succeeds.
     fn save(&self, name: &ShareName, share: &Locked<32>) -> Result<(), String>;
-    /// Durably removes the shares of all epochs before `epoch`.
+    /// Durably removes the shares of all epochs before `epoch`, and those of all generations before `generation`.
     ///
     /// # Errors
     /// A description of the failure. The node reports the erasure only after a later call succeeds.
-    fn erase_before(&self, epoch: Epoch) -> Result<(), String>;
+    fn erase_before(&self, epoch: Epoch, generation: Generation) -> Result<(), String>;
 }
 
 /// Dependencies of the ceremony task.

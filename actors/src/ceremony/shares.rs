@@ -52,8 +52,13 @@ impl Shares {
             }
         }
         if seen.oldest_kept > self.erased_before.max(Epoch(1)) {
-            parts.shares.erase_before(seen.oldest_kept);
-            parts.files.erase_before(seen.oldest_kept).map_err(|reason| Refusal::new(RefusalCode::Internal, "erased shares", reason))?;
+            // An aborted attempt has the epoch of the next one, so it may have left shares of a generation that this epoch has dropped.
+            // They go once the active epoch is finalized.
+            let finalized = seen.roots.iter().next().filter(|(_, row)| row.epoch == seen.oldest_kept);
+            let oldest_generation = finalized.map_or(Generation(0), |((generation, _), _)| *generation);
+            parts.shares.erase_before(seen.oldest_kept, oldest_generation);
+            let erased = parts.files.erase_before(seen.oldest_kept, oldest_generation);
+            erased.map_err(|reason| Refusal::new(RefusalCode::Internal, "erased shares", reason))?;
             self.erased_before = seen.oldest_kept;
             info!(before_epoch = seen.oldest_kept.0, "old shares erased");
         }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use dstack_actors::ceremony::ShareFiles;
 use dstack_member::ports::Files;
-use dstack_protocol::Epoch;
+use dstack_protocol::{Epoch, Generation};
 use dstack_secret::{Locked, Secret};
 use dstack_threshold::share_file::{SealingKey, ShareFileError, ShareName, open, seal};
 
@@ -123,12 +123,18 @@ impl ShareFiles for SealedShares {
     }
 
     /// Files that were set aside or half written go too. A host can always keep a copy, so nothing is gained by overwriting them.
-    fn erase_before(&self, epoch: Epoch) -> Result<(), String> {
-        let epoch_of = |name: &str| name.strip_prefix("root-")?.split_once("-epoch-")?.1.split_once(".sealed")?.0.parse().ok().map(Epoch);
+    fn erase_before(&self, epoch: Epoch, generation: Generation) -> Result<(), String> {
+        let is_old = |name: &str| {
+            let numbers = name.strip_prefix("root-")?.split_once("-generation-")?.1.split_once(".sealed")?.0;
+            let (its_generation, its_epoch) = numbers.split_once("-epoch-")?;
+            let (its_generation, its_epoch) = (Generation(its_generation.parse().ok()?), Epoch(its_epoch.parse().ok()?));
+            // Epoch 0 names the node key.
+            Some(its_epoch > Epoch(0) && (its_epoch < epoch || its_generation < generation))
+        };
         let erase = || {
             for file in fs::read_dir(&self.dir)? {
                 let file = file?;
-                if file.file_name().to_str().and_then(epoch_of).is_some_and(|of| (Epoch(1)..epoch).contains(&of)) {
+                if file.file_name().to_str().and_then(is_old) == Some(true) {
                     fs::remove_file(file.path())?;
                 }
             }
@@ -143,7 +149,7 @@ impl ShareFiles for SealedShares {
 
 #[cfg(test)]
 mod tests {
-    use dstack_protocol::{ClusterId, Generation, NodeIndex, RootTag};
+    use dstack_protocol::{ClusterId, NodeIndex, RootTag};
 
     use super::*;
 
@@ -186,7 +192,20 @@ mod tests {
 
         let newer = ShareName { epoch: Epoch(10), ..name };
         shares(1).save(&newer, &secret()).unwrap();
-        shares(1).erase_before(Epoch(10)).unwrap();
+        shares(1).erase_before(Epoch(10), Generation(0)).unwrap();
         assert_eq!(names(dir.path()), [file.replace("epoch-1", "epoch-10")]);
+    }
+
+    #[test]
+    fn an_erasure_takes_older_generations_of_the_same_epoch_but_not_the_node_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let (shares, cluster_id) = (SealedShares::new(dir.path().to_owned(), key(1)), ClusterId([1; 32]));
+        let share = |generation| ShareName::share(cluster_id, RootTag::Prf, Generation(generation), Epoch(2), NodeIndex(3));
+        let all = [share(0), share(1), ShareName::node_key(cluster_id, NodeIndex(3))];
+        for name in &all {
+            shares.save(name, &Locked::new(Secret::from_fn(|bytes: &mut [u8; 32]| bytes.fill(7)))).unwrap();
+        }
+        shares.erase_before(Epoch(2), Generation(1)).unwrap();
+        assert_eq!(all.map(|name| shares.path(&name).exists()), [false, true, true]);
     }
 }
