@@ -3,13 +3,22 @@
 use anyhow::Context as _;
 
 use crate::shell::{Shell, seconds};
-use crate::{setup, test};
+use crate::{build, setup};
+
+/// Plays the schedule that gates a commit, and returns a summary line.
+///
+/// These options alone determine the rounds, however long the machine takes for them. Every kind of fault is among them.
+pub(crate) fn fixed(shell: &Shell) -> anyhow::Result<String> {
+    run(shell, &["--nodes", "3", "--seed", "1", "--minutes", "2"].map(String::from))
+}
 
 /// Sets up, builds, and runs the harness as root with `options`. Returns a summary line.
 pub(crate) fn run(shell: &Shell, options: &[String]) -> anyhow::Result<String> {
     setup::for_chaos(shell)?;
-    let with_rogue = options.iter().any(|option| option == "--liar");
-    test::programs(shell, with_rogue)?;
+    if options.iter().any(|option| option == "--liar") {
+        build::rogue(shell)?;
+    }
+    build::programs(shell)?;
     // The folder belongs to the user, who can therefore remove the files that root writes into it.
     let logs = shell.target().join("chaos");
     std::fs::create_dir_all(&logs).with_context(|| format!("cannot make {}", logs.display()))?;

@@ -41,7 +41,7 @@ pub(crate) fn run(shell: &Shell, numbers: &[String]) -> anyhow::Result<()> {
     ensure!(bugs.len() >= numbers.len(), "not all of {numbers:?} are numbers of patches in chaos/sim/planted");
     // Neighbours then change the same crate, so fewer crates are built again.
     bugs.sort_by(|one, other| one.files.keys().cmp(other.files.keys()));
-    setup::for_demo(shell)?;
+    setup::for_build(shell)?;
     let folder = shell.root().join(shell.target()).join("planted");
     let (tree, sound, faulty) = (folder.join("tree"), folder.join("sound"), folder.join("faulty"));
     copy_tree(shell.root(), &tree)?;

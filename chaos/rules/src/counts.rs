@@ -21,6 +21,8 @@ pub struct Counts {
     pub leader_changes: u64,
     /// Epochs after the first of each run.
     pub resharings: u64,
+    /// Generations after the first of each run.
+    pub new_generations: u64,
     /// Positions of the log that were observed.
     pub leaves: u64,
     /// Positions below the last that were not observed. The replay of a run ends at the first of them.
@@ -49,6 +51,7 @@ impl Counts {
                     leaves.insert(record.pos);
                     counts.resharings = counts.resharings.max(record.epoch.0.saturating_sub(1));
                 }
+                Event::Root { generation, .. } => counts.new_generations = counts.new_generations.max(generation.0.into()),
                 Event::Called { op, call, .. } => {
                     raise(&mut counts.operations, call.kind(), 1);
                     releases.extend(matches!(call, Call::Release { .. }).then_some(op));
@@ -84,6 +87,7 @@ impl Counts {
         self.releases_revoked += other.releases_revoked;
         self.leader_changes += other.leader_changes;
         self.resharings += other.resharings;
+        self.new_generations += other.new_generations;
         self.leaves += other.leaves;
         self.leaves_missed += other.leaves_missed;
         for (own, other) in [
@@ -107,6 +111,7 @@ impl fmt::Display for Counts {
         writeln!(f, "releases: {tried} tried, {retried} retried, {failed} failed, {revoked} refused as revoked")?;
         writeln!(f, "leader changes: {}", self.leader_changes)?;
         writeln!(f, "resharings: {}", self.resharings)?;
+        writeln!(f, "new generations: {}", self.new_generations)?;
         writeln!(f, "leaves: {} observed, {} missed", self.leaves, self.leaves_missed)?;
         let faults = list(self.faults_injected.iter().map(hit));
         writeln!(f, "faults that hit: {} of {}{faults}", total(&self.faults_hit), total(&self.faults_injected))?;

@@ -1,12 +1,13 @@
-//! Model of governance: a replay of the log that yields the version of each object and whether it is revoked.
+//! Model of governance: a replay of the log that yields the version of each object, whether it is revoked, and the life of generations.
 //!
 //! Source: architecture.md §9.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dstack_protocol::generation::Move;
 use dstack_protocol::governance::{Action, ActionKind, Approval, Entry, Mono, Object, OperatorsBody};
 use dstack_protocol::log::RecordKind;
-use dstack_protocol::{AppId, RefusalCode, UnixMillis, Wire};
+use dstack_protocol::{AppId, Generation, RefusalCode, UnixMillis, Wire};
 
 use crate::log::{Leaf, Log};
 use crate::quorums::Quorums;
@@ -29,6 +30,9 @@ pub(crate) struct Governance {
     proposals: BTreeMap<[u8; 16], Proposal>,
     /// Objects of unknown version. A revocation of nodes takes `k` approvals if it would stop the cluster, which the model cannot tell.
     undecided: BTreeSet<Object>,
+    /// The moves of the apps and the destroyed generations, each with the least size of a log that has it.
+    moves: Vec<(u64, Move)>,
+    destroyed: BTreeMap<Generation, u64>,
     operators: OperatorsBody,
     timelock_ms: u64,
 }
@@ -49,6 +53,8 @@ impl Governance {
             versions: BTreeMap::new(),
             proposals: BTreeMap::new(),
             undecided: BTreeSet::new(),
+            moves: Vec::new(),
+            destroyed: BTreeMap::new(),
             operators: OperatorsBody { k: genesis.k, r: genesis.r, operators: genesis.operators.clone() },
             timelock_ms: genesis.timelock_s.saturating_mul(1000),
         };
@@ -61,6 +67,16 @@ impl Governance {
         let versions = self.versions.get(&Object::App(app)).map_or([INITIAL].as_slice(), Vec::as_slice);
         let reached = |size| versions.partition_point(|version| version.since_size <= size);
         versions.get(reached(from) - 1..reached(to.max(from))).unwrap_or_default()
+    }
+
+    /// Whether the app has reached `generation` in the log of `size` leaves. A pinned app stays one generation behind the move.
+    pub(crate) fn has_moved(&self, app: AppId, generation: Generation, size: u64) -> bool {
+        let reaches = |moved: &Move| moved.generation > generation || (moved.generation == generation && !moved.pinned.contains(&app));
+        generation == Generation(0) || self.moves.iter().any(|(since_size, moved)| *since_size <= size && reaches(moved))
+    }
+
+    pub(crate) fn is_destroyed(&self, generation: Generation, size: u64) -> bool {
+        self.destroyed.get(&generation).is_some_and(|since_size| *since_size <= size)
     }
 
     fn latest(&self, object: &Object) -> Version {
@@ -123,6 +139,11 @@ impl Governance {
             && let Ok(operators) = OperatorsBody::decode(&action.body)
         {
             self.operators = operators;
+        }
+        match (action.kind, &action.object) {
+            (ActionKind::MoveApps, _) => self.moves.extend(Move::decode(&action.body).map(|moved| (pos + 1, moved))),
+            (ActionKind::DestroyGeneration, Object::Generation(generation)) => self.destroyed.extend([(*generation, pos + 1)]),
+            _ => {}
         }
         let before = self.latest(&action.object);
         let revoked = action.kind == ActionKind::Revoke || (before.revoked && action.kind != ActionKind::Unrevoke);

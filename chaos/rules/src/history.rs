@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use dstack_protocol::log::{CosignedTreeHead, Record};
 use dstack_protocol::release::Mode;
-use dstack_protocol::{AppId, Epoch, NodeIndex, RefusalCode, RootTag, Seat, UnixMillis};
+use dstack_protocol::{AppId, Epoch, Generation, NodeIndex, RefusalCode, RootTag, Seat, UnixMillis};
 
 /// SHA-256 of something that is only compared.
 pub type Digest = [u8; 32];
@@ -118,13 +118,14 @@ pub enum Event {
     /// A root is in force at the node.
     Root {
         node: Seat,
+        generation: Generation,
         root: RootTag,
         epoch: Epoch,
         threshold: u16,
         public_key: Vec<u8>,
         holders: BTreeSet<NodeIndex>,
     },
-    /// The node has put its share of root `prf` into use. An observer that records erasures records all of these.
+    /// The node has put its shares of root `prf` into use, of each generation. An observer that records erasures records all of these.
     ShareInUse {
         node: Seat,
         epoch: Epoch,

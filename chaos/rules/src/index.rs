@@ -122,8 +122,14 @@ impl<'a> Index<'a> {
 
     /// The versions that the app can have had between two events; `None` if the model does not reach that far.
     pub(crate) fn versions(&self, app: AppId, from: usize, to: usize) -> Option<&[Version]> {
-        let size_max = self.size_max(to).or(self.is_whole().then_some(self.log.agreed.len() as u64))?;
-        Some(self.governance.as_ref().filter(|model| size_max <= model.size)?.between(app, self.size_min(from), size_max))
+        let (model, size_max) = self.model_at(to)?;
+        Some(model.between(app, self.size_min(from), size_max))
+    }
+
+    /// The model of governance and the greatest size of the log at an event; `None` if the model does not reach that far.
+    pub(crate) fn model_at(&self, event: usize) -> Option<(&Governance, u64)> {
+        let size_max = self.size_max(event).or(self.is_whole().then_some(self.log.agreed.len() as u64))?;
+        Some((self.governance.as_ref().filter(|model| size_max <= model.size)?, size_max))
     }
 
     /// Whether the app was revoked when the leaf was applied; `None` if the model does not reach that far.

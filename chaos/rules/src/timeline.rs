@@ -118,8 +118,9 @@ fn describe(event: &Event) -> String {
             let signers = list(head.signatures.iter().map(|(signer, _)| signer));
             format!("node {node} accepts tree head {} of size {}, signers [{signers}]", short(&head.head.log_root), head.head.size)
         }
-        Event::Root { node, root, epoch, threshold, public_key, holders } => {
-            format!("node {node} has root {} {} in epoch {epoch}, {threshold} of [{}]", root.name(), short(public_key), list(holders))
+        Event::Root { node, generation, root, epoch, threshold, public_key, holders } => {
+            let (root, key, holders) = (root.name(), short(public_key), list(holders));
+            format!("node {node} has root {root} {key} of generation {generation} in epoch {epoch}, {threshold} of [{holders}]")
         }
         Event::ShareInUse { node, epoch } => format!("node {node} uses its share of epoch {epoch}"),
         Event::ShareErased { node, epoch } => format!("node {node} erases a share of epoch {epoch}"),

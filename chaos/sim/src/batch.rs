@@ -14,6 +14,8 @@ use crate::{random, run};
 
 /// Every run with such a number is repeated, and both must agree in every event and message.
 const REPEAT_EVERY: usize = 10;
+/// The number of runs that the summary lists with their processor time.
+const SLOWEST: usize = 10;
 
 /// A seed, the name of a story if it is one, and the fatal port call if that story is a row of the kill table.
 pub(crate) type Job = (u64, Option<&'static str>, Option<u64>);
@@ -32,30 +34,34 @@ pub(crate) struct Outcome {
 }
 
 #[derive(Default)]
-struct Totals {
+pub(crate) struct Totals {
     counts: Counts,
     runs: BTreeMap<&'static str, Runs>,
     repeated: usize,
-    failed: usize,
+    /// The processor time of each run that had a verdict.
+    times_ms: Vec<(u64, Job)>,
+    /// The seed and the reason of each run that failed.
+    pub(crate) failures: Vec<(u64, String)>,
 }
 
 #[derive(Default)]
 struct Runs {
     count: usize,
+    total_ms: u64,
     /// Of the seeds with three nodes.
     simulated_ms: u64,
     processor_ms: u64,
 }
 
-/// Runs `jobs` on all cores, until `failures_max` have failed. Prints each failure and the counts, and returns whether all passed.
-pub(crate) fn run(jobs: impl Iterator<Item = Job> + Send, failures_max: usize) -> bool {
+/// Runs `jobs` on all cores, until `failures_max` have failed. Prints each failure and the counts.
+pub(crate) fn run(jobs: impl Iterator<Item = Job> + Send, failures_max: usize) -> Totals {
     let (began, jobs, totals) = (Instant::now(), Mutex::new(jobs.enumerate()), Mutex::new(Totals::default()));
-    let next = || jobs.lock().unwrap().next().filter(|_| totals.lock().unwrap().failed < failures_max);
+    let next = || jobs.lock().unwrap().next().filter(|_| totals.lock().unwrap().failures.len() < failures_max);
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 while let Some((number, job)) = next() {
-                    // The offset spreads the repeated runs over both worlds.
+                    // The offset spreads the repeated runs over all worlds.
                     let repeats = number % REPEAT_EVERY == number / REPEAT_EVERY % REPEAT_EVERY;
                     let outcome = if repeats { twice(job) } else { once(job, &[]) };
                     totals.lock().unwrap().add(job, repeats, outcome);
@@ -66,17 +72,18 @@ pub(crate) fn run(jobs: impl Iterator<Item = Job> + Send, failures_max: usize) -
             });
         }
     });
-    let Totals { counts, runs, repeated, failed } = totals.into_inner().unwrap();
-    println!("{counts}");
-    for (kind, Runs { count, simulated_ms, processor_ms }) in &runs {
-        if *simulated_ms == 0 {
-            println!("{count} {kind}");
-            continue;
-        }
-        println!("{count} {kind}; 20 simulated seconds of 3 nodes take {} ms of processor time", processor_ms * 20_000 / simulated_ms);
+    let mut totals = totals.into_inner().unwrap();
+    println!("{}", totals.counts);
+    totals.times_ms.sort_unstable();
+    for &(ms, (seed, story, call)) in totals.times_ms.iter().rev().take(SLOWEST) {
+        println!("{ms:>7} ms  {}", run::arguments(seed, story, call).join(" "));
     }
-    println!("{repeated} ran twice, {failed} failed, in {} s", began.elapsed().as_secs());
-    failed == 0 && !runs.is_empty()
+    for (kind, Runs { count, total_ms, simulated_ms, processor_ms }) in &totals.runs {
+        let speed = (processor_ms * 20_000).checked_div(*simulated_ms).map(|ms| format!("; 20 simulated seconds of 3 nodes take {ms} ms"));
+        println!("{count} {kind} in {} s of processor time{}", total_ms / 1000, speed.unwrap_or_default());
+    }
+    println!("{} ran twice, {} failed, in {} s", totals.repeated, totals.failures.len(), began.elapsed().as_secs());
+    totals
 }
 
 /// Runs the kill table of `seed`: every port call, or as a `slice` one drawn call of each cell. A first run of each row counts the calls.
@@ -97,31 +104,38 @@ pub(crate) fn run_kill_table(seed: u64, rows: &[&'static str], slice: bool, fail
         }
         println!();
     }
-    Ok(run(jobs.into_iter(), failures_max))
+    Ok(run(jobs.into_iter(), failures_max).passed())
 }
 
 impl Totals {
+    pub(crate) fn passed(&self) -> bool {
+        self.failures.is_empty() && !self.runs.is_empty()
+    }
+
     fn add(&mut self, (seed, story, call): Job, repeated: bool, outcome: Result<Outcome, String>) {
         let kind = match (story, WorldKind::of(seed)) {
             _ if call.is_some() => "kills",
             (Some(_), _) => "runs of stories",
             (None, WorldKind::Raft) => "seeds of world raft",
             (None, WorldKind::Cluster) => "seeds of world cluster",
+            (None, WorldKind::Lifecycle) => "seeds of world lifecycle",
         };
         let runs = self.runs.entry(kind).or_default();
         runs.count += 1;
         self.repeated += usize::from(repeated);
         let failure = outcome.map_or_else(Some, |outcome| {
             self.counts.add(&outcome.counts);
+            self.times_ms.push((outcome.processor_ms, (seed, story, call)));
+            runs.total_ms += outcome.processor_ms;
             if outcome.nodes == 3 && story.is_none() {
                 runs.simulated_ms += outcome.simulated_ms;
                 runs.processor_ms += outcome.processor_ms;
             }
             outcome.violations.first().map(Violation::to_string)
         });
-        if let Some(failure) = failure {
-            self.failed += 1;
-            println!("FAILED `{}`: {}", run::command(seed, story, call), failure.replace('\n', " "));
+        if let Some(failure) = failure.map(|text| text.replace('\n', " ")) {
+            println!("FAILED `{}`: {failure}", run::command(seed, story, call));
+            self.failures.push((seed, failure));
         }
     }
 }

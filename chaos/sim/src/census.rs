@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dstack_protocol::ceremony::CeremonyKind;
 use dstack_protocol::state::{RootRow, State};
-use dstack_protocol::{Epoch, NodeIndex, Seat};
+use dstack_protocol::{Epoch, Generation, NodeIndex, RootTag, Seat};
 
 /// The states of a resharing, named after what the log waits for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,7 +45,7 @@ pub(crate) struct Census {
     /// Node keys whose shares a fault has destroyed, or may have.
     pub(crate) spent: BTreeSet<[u8; 32]>,
     /// The sharings of root `prf`.
-    pub(crate) sharings: BTreeMap<Epoch, RootRow>,
+    pub(crate) sharings: BTreeMap<(Epoch, Generation), RootRow>,
     /// Whether a forking attack has begun.
     pub(crate) may_be_forked: bool,
     /// The last entry that any node has applied. The remaining fields describe the state after it.
@@ -70,7 +70,10 @@ impl Census {
         let active = state.roots.values().next().filter(|_| state.resharing.recovering.is_none());
         self.filled = state.seats.keys().copied().filter(|_| !state.members.is_empty()).collect();
         self.retired = state.seating.retired.keys().copied().collect();
-        let active = active.map(|row| (row.t, self.sharings.entry(row.epoch).or_insert_with(|| row.clone()).vks.keys().copied().collect()));
+        for (&(generation, _), row) in state.roots.iter().filter(|((_, root), _)| *root == RootTag::Prf && active.is_some()) {
+            self.sharings.entry((row.epoch, generation)).or_insert_with(|| row.clone());
+        }
+        let active = active.map(|row| (row.t, self.sharings[&(row.epoch, state.oldest_generation())].vks.keys().copied().collect()));
         let coming =
             state.attempt.iter().filter(|row| row.open.what != CeremonyKind::Backup).map(|row| (row.open.t, row.open.holders.clone()));
         let seated = |(t, holders): (u16, Vec<NodeIndex>)| {
@@ -78,6 +81,11 @@ impl Census {
         };
         self.holders = coming.chain(active).map(seated).collect();
         true
+    }
+
+    /// The generations that have shares of `epoch`.
+    pub(crate) fn generations(&self, epoch: Epoch) -> impl Iterator<Item = Generation> {
+        self.sharings.range((epoch, Generation(0))..=(epoch, Generation(u32::MAX))).map(|((_, generation), _)| *generation)
     }
 
     /// Whether those of `seats` that have their records are a majority of each set of voters, and have `t` shares whether or not the open

@@ -14,8 +14,8 @@ use dstack_protocol::release::{KeyClass, KeyRequest, Mode};
 use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode, Seat, Wire as _};
 use dstack_rules::{Answer, Call, Event, Key, Receipt};
 use dstack_test_cluster::cluster::Cluster;
-use dstack_test_cluster::genesis::operators;
-use dstack_test_cluster::messages::{Beacon, approvals};
+use dstack_test_keys::genesis::operators;
+use dstack_test_keys::messages::{Beacon, approvals};
 
 use crate::guest::{self, ClientRequest, Guest};
 use crate::node::Node;
@@ -172,17 +172,23 @@ pub(crate) async fn release(world: World, seats: &[Seat], request: &ClientReques
     operation(seats[0], Call::Release { app: request.ask.request.app_id, mode: Mode::Client, intent_id: Some(intent_id) }, attempts).await
 }
 
-/// A release in legacy mode. The env public key that env-key mode published counts as one more sighting of that key.
+/// A release in legacy mode, of the first generation.
 pub(crate) async fn release_legacy(world: World, seat: Seat, guest: &Guest) -> Answer {
+    release_legacy_of(world, seat, guest, Generation(0)).await
+}
+
+/// A release in legacy mode. The env public key that env-key mode published counts as one more sighting of that key.
+pub(crate) async fn release_legacy_of(world: World, seat: Seat, guest: &Guest, generation: Generation) -> Answer {
     let (app, wanted, request) =
         (guest.app, guest.legacy.clone(), KeyRequest::new(pick(&[KeyClass::Env, KeyClass::K256]), Vec::new()).unwrap());
     let serve = move |node: Arc<Node>| async move {
-        let served = node.combine.keys(wanted, Generation(0), app, vec![request.clone()]).await?;
+        let served = node.combine.keys(wanted, generation, app, vec![request.clone()]).await?;
         let (intent_id, key) = (served.intent_id, &served.keys[0]);
-        let (row, published) = node.read(|state| (state.intents.get(&intent_id), state.env_key(Generation(0), &app).ok()))?;
+        let (row, published) = node.read(|state| (state.intents.get(&intent_id), state.env_key(generation, &app).ok()))?;
         let public = key.public.clone().filter(|_| key.class == KeyClass::Env).into_iter().chain(published.map(Vec::from));
-        let mut keys: Vec<Key> = public.map(|public| Key { name: "env public key".to_owned(), digest: sha256(&[&public]) }).collect();
-        keys.push(key.bytes.expose(|bytes| guest::key(&request, bytes)));
+        let name = format!("env public key of generation {generation}");
+        let mut keys: Vec<Key> = public.map(|public| Key { name: name.clone(), digest: sha256(&[&public]) }).collect();
+        keys.push(key.bytes.expose(|bytes| guest::key(generation, &request, bytes)));
         let receipt = row.map(|row| Receipt { intent_id, pos: row.pos, size: row.size, log_root: row.log_root, partials: Vec::new() });
         Ok(Answer::Keys { keys, receipt })
     };

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use dstack_actors::ceremony::ShareFiles;
 use dstack_ledger::Leaf;
 use dstack_member::ports::Files;
-use dstack_protocol::{Epoch, NodeIndex, RootTag, Seat, Wire as _, log};
+use dstack_protocol::{Epoch, Generation, NodeIndex, RootTag, Seat, Wire as _, log};
 use dstack_raft::LeafSink;
 use dstack_rules::Event;
 use dstack_secret::{Locked, Secret};
@@ -33,7 +33,7 @@ pub(crate) struct Disk {
     leaves: BTreeMap<u64, Leaf>,
     next_leaf: u64,
     pub(crate) files: BTreeMap<String, Vec<u8>>,
-    shares: BTreeMap<(Epoch, Option<RootTag>, NodeIndex), [u8; 32]>,
+    shares: BTreeMap<(Epoch, Generation, Option<RootTag>, NodeIndex), [u8; 32]>,
     pub(crate) node_key: [u8; 32],
     /// Whether this node ever took part, and whether the present store is one that its peers confirmed.
     pub(crate) took_part: bool,
@@ -55,9 +55,9 @@ impl Disk {
         Self { shares: self.shares.clone(), node_key: self.node_key, took_part: self.took_part, ..Self::default() }
     }
 
-    /// The epochs of the sealed shares of `root`, ascending.
-    pub(crate) fn epochs(&self, root: RootTag) -> Vec<Epoch> {
-        self.shares.keys().filter(|(_, of, _)| *of == Some(root)).map(|(epoch, ..)| *epoch).collect()
+    /// The epoch and the generation of each sealed share of `root`.
+    pub(crate) fn shares_of(&self, root: RootTag) -> Vec<(Epoch, Generation)> {
+        self.shares.keys().filter(|(_, _, of, _)| *of == Some(root)).map(|(epoch, generation, ..)| (*epoch, *generation)).collect()
     }
 
     pub(crate) fn has_records(&self) -> bool {
@@ -188,22 +188,26 @@ impl Files for Mounted {
 
 impl ShareFiles for Mounted {
     fn load(&self, name: &ShareName) -> Option<Secret<32>> {
-        self.disk.borrow().shares.get(&(name.epoch, name.root, name.index)).copied().map(|mut share| Secret::take(&mut share))
+        let share = self.disk.borrow().shares.get(&(name.epoch, name.generation, name.root, name.index)).copied();
+        share.map(|mut share| Secret::take(&mut share))
     }
 
     fn save(&self, name: &ShareName, share: &Locked<32>) -> Result<(), String> {
         let saved = self.change(Port::Share, |disk| {
-            disk.shares.extend(self.seals.then(|| ((name.epoch, name.root, name.index), share.expose(|bytes| *bytes))));
+            disk.shares.extend(self.seals.then(|| ((name.epoch, name.generation, name.root, name.index), share.expose(|bytes| *bytes))));
             Ok(())
         });
         saved.map_err(|error| error.to_string())
     }
 
-    fn erase_before(&self, epoch: Epoch) -> Result<(), String> {
-        let old: Vec<_> = self.disk.borrow().shares.keys().copied().filter(|(of, ..)| *of < epoch).collect();
+    fn erase_before(&self, epoch: Epoch, generation: Generation) -> Result<(), String> {
+        let old: Vec<_> = self.disk.borrow().shares.keys().copied().filter(|name| name.0 < epoch || name.1 < generation).collect();
         let erased = old.into_iter().try_for_each(|name| {
             self.change(Port::Share, |disk| {
-                self.process.record(Event::ShareErased { node: self.process.seat, epoch: name.0 });
+                // A share that only its generation condemns is left from an aborted attempt, and was never in force.
+                if name.0 < epoch {
+                    self.process.record(Event::ShareErased { node: self.process.seat, epoch: name.0 });
+                }
                 disk.shares.remove(&name);
                 Ok(())
             })

@@ -18,7 +18,7 @@ use dstack_rules::{Answer, Key, Receipt};
 use dstack_secret::Secret;
 use dstack_tee::Device as _;
 use dstack_test_cluster::client::{boot, open};
-use dstack_test_cluster::messages::Beacon;
+use dstack_test_keys::messages::Beacon;
 use dstack_threshold::answer::RecipientKey;
 use dstack_threshold::combine::Combiner;
 use dstack_threshold::keys::derive;
@@ -68,12 +68,17 @@ impl Guest {
         Self { app, legacy, cluster_id, key, spki, session_pos, session_evidence }
     }
 
-    pub(crate) fn request(&self, (beacon_pos, beacon): Beacon) -> ClientRequest {
+    /// A request for a key of the first generation.
+    pub(crate) fn request(&self, beacon: Beacon) -> ClientRequest {
+        self.request_of(Generation(0), beacon)
+    }
+
+    pub(crate) fn request_of(&self, generation: Generation, (beacon_pos, beacon): Beacon) -> ClientRequest {
         let recipient = RecipientKey::new(Secret::take(&mut random::bytes()));
         let (class, context) = pick(&[(KeyClass::K256, ""), (KeyClass::Env, ""), (KeyClass::Custom, "db/a"), (KeyClass::Custom, "db/b")]);
         let request = ReleaseRequest {
             cluster_id: self.cluster_id,
-            generation: Generation(0),
+            generation,
             beacon_pos,
             beacon,
             mode: Mode::Client,
@@ -98,9 +103,13 @@ impl ClientRequest {
     }
 
     /// Verifies the receipt and the partials, and derives the key. The error names the holders to exclude.
-    pub(crate) fn combine(&self, answer: &ReleaseAnswer, sharings: &BTreeMap<Epoch, RootRow>) -> Result<Answer, Vec<NodeIndex>> {
-        let root = answer.outs.last().and_then(|out| sharings.get(&out.epoch)).ok_or(Vec::new())?;
+    pub(crate) fn combine(
+        &self,
+        answer: &ReleaseAnswer,
+        sharings: &BTreeMap<(Epoch, Generation), RootRow>,
+    ) -> Result<Answer, Vec<NodeIndex>> {
         let request = &self.ask.request;
+        let root = answer.outs.last().and_then(|out| sharings.get(&(out.epoch, request.generation))).ok_or(Vec::new())?;
         let committed = verify_receipt(&answer.receipt, &request.intent(NodeIndex(0))).map_err(|_| Vec::new())?;
         let public_key = root.public_key.0.as_slice().try_into().unwrap();
         let mut combiner = Combiner::new(Batch::of_request(request).unwrap(), request.generation, public_key).unwrap();
@@ -118,10 +127,14 @@ impl ClientRequest {
         let derived = derive(&request.key_requests[0], &request.app_id, &combined.outputs[0]).unwrap().into_bytes();
         let (pos, size, log_root) = (answer.receipt.record.pos, answer.receipt.size, answer.receipt.log_root);
         let receipt = Receipt { intent_id: self.intent_id(), pos, size, log_root, partials };
-        Ok(Answer::Keys { keys: vec![derived.expose(|bytes| key(&request.key_requests[0], bytes))], receipt: Some(receipt) })
+        Ok(Answer::Keys {
+            keys: vec![derived.expose(|bytes| key(request.generation, &request.key_requests[0], bytes))],
+            receipt: Some(receipt),
+        })
     }
 }
 
-pub(crate) fn key(request: &KeyRequest, bytes: &[u8]) -> Key {
-    Key { name: format!("{}:{}", request.class.name(), String::from_utf8_lossy(&request.ctx)), digest: sha256(&[bytes]) }
+pub(crate) fn key(generation: Generation, request: &KeyRequest, bytes: &[u8]) -> Key {
+    let name = format!("{}:{} of generation {generation}", request.class.name(), String::from_utf8_lossy(&request.ctx));
+    Key { name, digest: sha256(&[bytes]) }
 }

@@ -7,9 +7,9 @@
 //! - `net`, `disk`, `platform`, `proposals`, `injection`: the ports, and the faults in force at them.
 //! - `plan`, `node`, `world`: the cluster.
 //! - `census`, `shares`: who holds which share.
-//! - `guest`, `clients`, `workload`, `operators`: its users.
+//! - `guest`, `clients`, `workload`, `operators`, `rotation`: its users.
 //! - `faults`, `liars`, `stories`: what happens to it.
-//! - `run`, `batch`: one run, and many.
+//! - `run`, `batch`, `seeds`: one run, many, and the fixed ones.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a defect of the simulator fails its run")]
 
 mod batch;
@@ -31,7 +31,9 @@ mod plan;
 mod platform;
 mod proposals;
 mod random;
+mod rotation;
 mod run;
+mod seeds;
 mod shares;
 mod stories;
 mod system;
@@ -40,6 +42,7 @@ mod wire;
 mod workload;
 mod world;
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -50,7 +53,7 @@ use clap::{ArgGroup, Parser};
 use dstack_rules::Counts;
 
 use crate::batch::Outcome;
-use crate::plan::WorldKind;
+use crate::plan::{LIFECYCLE_FROM, WorldKind};
 
 /// Seeds of each story, which vary its timing.
 const STORY_SEEDS: u64 = 3;
@@ -63,9 +66,12 @@ struct Arguments {
     /// Run this seed
     #[arg(group = "what")]
     seed: Option<u64>,
-    /// Run seeds for this long
+    /// Run the seeds of chaos/sim/seeds.txt
     #[arg(long, group = "what")]
-    minutes: Option<f64>,
+    fixed: bool,
+    /// Run new seeds for this long, and append each that fails to the fixed ones
+    #[arg(long, group = "what", conflicts_with = "story", value_name = "MINUTES")]
+    explore: Option<f64>,
     /// Run this many seeds
     #[arg(long, group = "what", value_name = "COUNT")]
     seeds: Option<usize>,
@@ -76,20 +82,17 @@ struct Arguments {
     #[arg(long, group = "what")]
     kill_table: bool,
     /// Only one drawn port call for each role and state of the kill table
-    #[arg(long, conflicts_with_all = ["seed", "minutes", "seeds", "stories"])]
+    #[arg(long, conflicts_with_all = ["seed", "fixed", "explore", "seeds", "stories"])]
     slice: bool,
     /// The fatal port call, if the story is a row of the kill table
     #[arg(long, requires = "story", conflicts_with_all = MANY, value_name = "NUMBER")]
     call: Option<u64>,
-    /// The first of many seeds; by default a number from the hash of the commit
-    #[arg(long, value_name = "SEED")]
+    /// The first of many seeds; by default 1, or a random one with --explore
+    #[arg(long, conflicts_with = "fixed", value_name = "SEED")]
     from: Option<u64>,
-    /// Only the seeds of this world; multiples of 4 belong to `cluster`
+    /// Only the seeds of this world
     #[arg(long, conflicts_with_all = ["seed", "stories", "kill_table"])]
     world: Option<WorldKind>,
-    /// In world `cluster`, operators add, drop and replace seats during the faults
-    #[arg(long, conflicts_with_all = ["stories", "kill_table", "story"])]
-    rosters: bool,
     /// Run this story instead of drawn faults
     #[arg(long, value_name = "NAME")]
     story: Option<String>,
@@ -109,7 +112,7 @@ struct Arguments {
     json: bool,
 }
 
-const MANY: [&str; 4] = ["minutes", "seeds", "stories", "kill_table"];
+const MANY: [&str; 5] = ["fixed", "explore", "seeds", "stories", "kill_table"];
 
 fn main() -> ExitCode {
     match start(&Arguments::parse()) {
@@ -122,7 +125,6 @@ fn main() -> ExitCode {
 }
 
 fn start(arguments: &Arguments) -> anyhow::Result<bool> {
-    plan::CHANGES_ROSTERS.store(arguments.rosters, std::sync::atomic::Ordering::Relaxed);
     let stories = [stories::all(), stories::rows(arguments.call), vec![stories::SOAK]].concat();
     let names: Vec<&str> = stories.iter().map(|story| story.name).collect();
     let named = |name| stories.iter().find(|story| story.name == name).with_context(|| format!("the stories are: {}", names.join(", ")));
@@ -138,15 +140,29 @@ fn start(arguments: &Arguments) -> anyhow::Result<bool> {
     }
     if arguments.stories {
         let names = chosen(stories::all());
-        return Ok(batch::run(names.flat_map(|name| (1..=STORY_SEEDS).map(move |seed| (seed, Some(name), None))), usize::MAX));
+        return Ok(batch::run(names.flat_map(|name| (1..=STORY_SEEDS).map(move |seed| (seed, Some(name), None))), usize::MAX).passed());
     }
-    let (began, from) = (Instant::now(), arguments.from.unwrap_or(1));
+    many(arguments, story.map(|story| story.name))
+}
+
+fn many(arguments: &Arguments, story: Option<&'static str>) -> anyhow::Result<bool> {
+    let is_chosen = |seed: &u64| arguments.world.is_none_or(|world| WorldKind::of(*seed) == world);
+    let job = |seed| (seed, story, None);
+    if arguments.fixed {
+        return Ok(batch::run(seeds::read()?.into_iter().filter(is_chosen).map(job), arguments.failures).passed());
+    }
+    let random = arguments.explore.map(|_| LIFECYCLE_FROM + RandomState::new().hash_one(()) % (1000 * LIFECYCLE_FROM));
+    let first = if arguments.world == Some(WorldKind::Lifecycle) { LIFECYCLE_FROM } else { 1 };
+    let (began, from) = (Instant::now(), arguments.from.or(random).unwrap_or(1).max(first));
     println!("seeds from {from}");
-    let seeds = (from..u64::MAX).filter(|seed| arguments.world.is_none_or(|world| WorldKind::of(*seed) == world));
-    let in_time = |_: &u64| arguments.minutes.is_none_or(|minutes| began.elapsed().as_secs_f64() < minutes * 60.0);
-    let jobs =
-        seeds.take(arguments.seeds.unwrap_or(usize::MAX)).take_while(in_time).map(|seed| (seed, story.map(|story| story.name), None));
-    Ok(batch::run(jobs, arguments.failures))
+    let in_time = |_: &u64| arguments.explore.is_none_or(|minutes| began.elapsed().as_secs_f64() < minutes * 60.0);
+    let chosen = (from..u64::MAX).filter(is_chosen).take(arguments.seeds.unwrap_or(usize::MAX)).take_while(in_time);
+    let summary = batch::run(chosen.map(job), arguments.failures);
+    for (seed, failure) in summary.failures.iter().filter(|_| arguments.explore.is_some()) {
+        seeds::append(*seed, failure).with_context(|| format!("cannot append to {}", seeds::FILE))?;
+        println!("seed {seed} is now in {}; repeat it with `{}`", seeds::FILE, run::command(*seed, None, None));
+    }
+    Ok(summary.passed())
 }
 
 fn one(arguments: &Arguments, seed: u64, story: Option<&stories::Story>) -> anyhow::Result<bool> {

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dstack_actors::ports::{Later, Peers};
 use dstack_member::known_seats::KnownSeats;
@@ -14,6 +14,7 @@ use dstack_protocol::{Refusal, RefusalCode, Seat};
 use dstack_raft::{RpcKind, Transport, TransportError};
 use dstack_rules::Event;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::cell::SyncCell;
 use crate::executor::{Process, sleep};

@@ -229,10 +229,17 @@ impl Node {
                     self.record_state(state);
                 }
                 if roots.replace((state.epoch, state.roots.len())) != roots {
-                    // A later generation has the same holders and epochs.
-                    for (&(_, root), row) in state.roots.iter().filter(|((generation, _), _)| generation.0 == 0) {
+                    for (&(generation, root), row) in &state.roots {
                         let (public_key, holders) = (row.public_key.0.clone(), row.vks.keys().copied().collect());
-                        self.process.record(Event::Root { node, root, epoch: row.epoch, threshold: row.t, public_key, holders });
+                        self.process.record(Event::Root {
+                            node,
+                            generation,
+                            root,
+                            epoch: row.epoch,
+                            threshold: row.t,
+                            public_key,
+                            holders,
+                        });
                     }
                 }
             });

@@ -8,7 +8,7 @@ use dstack_protocol::roster::{Labels, Listing, PATIENCE_S_MIN, Roster};
 use dstack_protocol::{Seat, Wire as _};
 use dstack_rules::{Answer, Event};
 use dstack_secret::Secret;
-use dstack_test_cluster::genesis::operators;
+use dstack_test_keys::genesis::operators;
 use dstack_threshold::node_key::NodeKey;
 use tokio::task::spawn_local;
 
@@ -16,7 +16,7 @@ use crate::executor::{sleep, until};
 use crate::injection::keeps_down;
 use crate::random::{between, shuffled};
 use crate::world::World;
-use crate::{clients, timeline, workload};
+use crate::{clients, rotation, timeline, workload};
 
 /// Time for the nodes to match a roster. A stalled learner gets its next try only after a pause.
 const SETTLING_MS_MAX: u64 = 90_000;
@@ -88,7 +88,11 @@ pub(crate) fn resume(world: World, seat: Seat) {
 /// Ends a run whose faults have ended. If a machine is off for good, restarted nodes may need the operators' consent.
 pub(crate) async fn finish(world: World) {
     consent_while_a_machine_is_off(world);
-    if world.plan.reserve > 0 && !settled(world).await {
+    if world.plan.reserve == 0 {
+        return;
+    }
+    rotation::await_key_generation(world).await;
+    if !settled(world).await {
         let detail = "sees seats that do not match the roster".to_owned();
         timeline::record(Event::Unrepaired { node: world.leader().unwrap_or(Seat(0)), detail });
     }

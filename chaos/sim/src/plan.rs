@@ -3,14 +3,12 @@
 //! Each seed draws its own, because a bug that needs a slow disk stays hidden while disks are always faster than the network.
 //! Source: Groce et al., "Swarm Testing", ISSTA 2012.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-
 use dstack_protocol::{RootTag, Seat};
 
 use crate::random::{between, chance, pick};
 
-/// The option `--rosters`.
-pub(crate) static CHANGES_ROSTERS: AtomicBool = AtomicBool::new(false);
+/// World `lifecycle` begins at this seed, so that the lower ones keep the runs that the planted bugs and past failures refer to.
+pub(crate) const LIFECYCLE_FROM: u64 = 1_000_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum WorldKind {
@@ -18,11 +16,17 @@ pub(crate) enum WorldKind {
     Raft,
     /// Also key generation, resharing and releases in all modes
     Cluster,
+    /// Also changes of the roster and new generations of the roots
+    Lifecycle,
 }
 
 impl WorldKind {
     pub(crate) fn of(seed: u64) -> Self {
-        if seed.is_multiple_of(4) { Self::Cluster } else { Self::Raft }
+        match seed % 4 {
+            0 => Self::Cluster,
+            2 if seed >= LIFECYCLE_FROM => Self::Lifecycle,
+            _ => Self::Raft,
+        }
     }
 }
 
@@ -33,6 +37,8 @@ pub(crate) struct Plan {
     pub(crate) reserve: u16,
     /// Empty in world `raft`.
     pub(crate) roots: &'static [RootTag],
+    /// Whether operators replace the roots again and again.
+    pub(crate) rotates: bool,
     pub(crate) liar: Option<Seat>,
     /// The seats up to this number have no sealing key, so each restart costs them their key, log and shares. The liar always has one.
     pub(crate) keyless: u16,
@@ -56,6 +62,7 @@ impl Plan {
         nodes: 3,
         reserve: 0,
         roots: &[],
+        rotates: false,
         liar: None,
         keyless: 0,
         timelock_s: 0,
@@ -71,19 +78,31 @@ impl Plan {
     pub(crate) const CLUSTER: Self = Self { roots: &[RootTag::Prf], ..Self::RAFT };
 
     pub(crate) fn draw(kind: WorldKind) -> Self {
+        let plan = Self::draw_static(kind != WorldKind::Raft);
+        if kind != WorldKind::Lifecycle {
+            return plan;
+        }
+        let (reserve, rotates) = pick(&[(3, false), (0, true), (3, true)]);
+        // Each newcomer would cost more ECDSA setups, and the attacks assume the founders and generation 0.
+        let roots = if reserve > 0 { &plan.roots[..plan.roots.len().min(2)] } else { plan.roots };
+        Self { nodes: plan.nodes.min(5), reserve, roots, rotates, liar: None, ..plan }
+    }
+
+    /// Draws a plan whose seats and roots never change.
+    fn draw_static(has_roots: bool) -> Self {
         let nodes = pick(&[3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7]);
-        let changes_rosters = CHANGES_ROSTERS.load(Relaxed) && kind == WorldKind::Cluster && nodes <= 5;
         Self {
             nodes,
-            reserve: if changes_rosters { 3 } else { 0 },
-            roots: match kind {
-                WorldKind::Raft => &[],
+            reserve: 0,
+            roots: match has_roots {
+                false => &[],
                 // The pairwise setups of threshold ECDSA take as long as several whole runs.
-                WorldKind::Cluster if nodes == 3 && chance(3) => &RootTag::ALL,
-                WorldKind::Cluster if chance(25) => &[RootTag::Prf, RootTag::Ca],
-                WorldKind::Cluster => &[RootTag::Prf],
+                true if nodes == 3 && chance(3) => &RootTag::ALL,
+                true if chance(25) => &[RootTag::Prf, RootTag::Ca],
+                true => &[RootTag::Prf],
             },
-            liar: (!changes_rosters && chance(30)).then(|| Seat(between(1, nodes.into()) as u16)),
+            rotates: false,
+            liar: chance(30).then(|| Seat(between(1, nodes.into()) as u16)),
             keyless: pick(&[0, 0, 0, 0, 1, u16::MAX]),
             timelock_s: pick(&[0, 0, 1, 2]),
             log_kept_entries: pick(&[0, 0, 3, 20, 1000]),
@@ -92,7 +111,7 @@ impl Plan {
             late_work_percent: pick(&[0, 20, 100]),
             think_ms_max: pick(&[100, 300, 1000]),
             checkpoint_percent: pick(&[0, 3, 15]),
-            refresh_percent: if kind == WorldKind::Cluster { pick(&[0, 5, 15]) } else { 0 },
+            refresh_percent: if has_roots { pick(&[0, 5, 15]) } else { 0 },
             fatal_call: None,
         }
     }

@@ -11,7 +11,7 @@ use dstack_protocol::ceremony::AdmitBody;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::genesis::{AllowedNode, Genesis, SeatGrant, collateral_id};
 use dstack_protocol::{Refusal, RefusalCode, Seat, UnixMillis, Wire as _};
-use dstack_test_cluster::genesis;
+use dstack_test_keys::genesis;
 
 use crate::cell::SyncCell;
 use crate::plan::Plan;

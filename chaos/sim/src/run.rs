@@ -1,7 +1,6 @@
 //! One run in this process: a story, or the faults and attacks that a seed draws.
 
 use std::sync::OnceLock;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use dstack_ledger::planner::ATTEMPTS_UNATTENDED_MAX;
@@ -13,11 +12,11 @@ use tokio::task::{JoinSet, spawn_local};
 use crate::executor::{self, Process, sleep};
 use crate::faults::{self, Script};
 use crate::injection::{self, Effect};
-use crate::plan::{CHANGES_ROSTERS, Plan, WorldKind};
+use crate::plan::{Plan, WorldKind};
 use crate::random::{between, chance, pick, shuffled};
 use crate::stories::Story;
 use crate::world::{Machines, World};
-use crate::{disk, liars, logs, operators, shares, system, timeline, workload};
+use crate::{disk, liars, logs, operators, rotation, shares, system, timeline, workload};
 
 static WORLD: OnceLock<World> = OnceLock::new();
 
@@ -61,8 +60,7 @@ pub(crate) fn command(seed: u64, story: Option<&str>, call: Option<u64>) -> Stri
 pub(crate) fn arguments(seed: u64, story: Option<&str>, call: Option<u64>) -> Vec<String> {
     let story = story.map(|name| ["--story".to_owned(), name.to_owned()]);
     let call = call.map(|call| ["--call".to_owned(), call.to_string()]);
-    let rosters = CHANGES_ROSTERS.load(Relaxed).then(|| "--rosters".to_owned());
-    std::iter::once(seed.to_string()).chain(story.into_iter().chain(call).flatten()).chain(rosters).collect()
+    std::iter::once(seed.to_string()).chain(story.into_iter().chain(call).flatten()).collect()
 }
 
 /// Injects a few kinds of fault again and again. With all kinds at once, the cluster would rarely get far enough to show a bug.
@@ -84,6 +82,9 @@ async fn swarm(world: World) {
     }
     if world.plan.reserve > 0 {
         running.spawn_local(operators::change_rosters(world));
+    }
+    if world.plan.rotates {
+        running.spawn_local(rotation::repeat(world));
     }
     if chance(85) {
         workload::ready().await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dstack_ledger::view;
 use dstack_protocol::state::State;
-use dstack_protocol::{Epoch, RootTag, Seat};
+use dstack_protocol::{Epoch, Generation, RootTag, Seat};
 use dstack_rules::Event;
 
 use crate::executor::{Process, sleep, until};
@@ -32,7 +32,7 @@ pub(crate) async fn watch(world: World) {
         // A process may have used a share, and reported that, in the step in which it was killed.
         for last in world.others(world.plan.liar.as_slice()).into_iter().filter_map(|seat| world.last_node(seat)) {
             let (node, shares, process) = (last.process.seat, last.actors.holder.shares(), Arc::clone(&last.process));
-            let now = Memory { process, in_use: shares.in_use().map(|share| share.epoch), kept: shares.epochs_kept(RootTag::Prf) };
+            let now = Memory { process, in_use: epoch_in_use(world, &last), kept: shares.epochs_kept(RootTag::Prf) };
             let before = memories.get(&node).filter(|before| Arc::ptr_eq(&before.process, &now.process));
             if let Some(epoch) = now.in_use.filter(|_| before.is_none_or(|before| before.in_use != now.in_use)) {
                 timeline::record(Event::ShareInUse { node, epoch });
@@ -43,6 +43,15 @@ pub(crate) async fn watch(world: World) {
             memories.insert(node, now);
         }
     }
+}
+
+/// The epoch whose shares of root `prf` the node uses, if it has one of each generation.
+fn epoch_in_use(world: World, node: &Node) -> Option<Epoch> {
+    let shares = node.actors.holder.shares();
+    let oldest = shares.in_use()?;
+    let is_in_use = |generation| shares.of(generation).in_use().is_some_and(|share| share.epoch == oldest.epoch);
+    let has_all = world.census.borrow().generations(oldest.epoch).filter(|generation| *generation != oldest.generation).all(is_in_use);
+    has_all.then_some(oldest.epoch)
 }
 
 pub(crate) fn take_census(world: World) {
@@ -64,8 +73,8 @@ pub(crate) fn take_census(world: World) {
 /// A repair would soon hide that a holder has not sealed its share, or was convicted although it is honest.
 fn check_holder(world: World, state: &State, node: Seat) {
     let index = state.seats[&node].index;
-    for (&(_, root), row) in state.roots.iter().filter(|(_, row)| world.plan.seals(node) && row.vks.contains_key(&index)) {
-        if !world.disk(node, |disk| disk.epochs(root)).contains(&row.epoch) {
+    for (&(generation, root), row) in state.roots.iter().filter(|(_, row)| world.plan.seals(node) && row.vks.contains_key(&index)) {
+        if !world.disk(node, |disk| disk.shares_of(root)).contains(&(row.epoch, generation)) {
             timeline::record(Event::ShareMissing { node, root });
         }
     }
@@ -102,11 +111,18 @@ fn defect(world: World, seat: Seat) -> Option<String> {
 
 fn defect_in(world: World, node: &Node, state: &State) -> Option<String> {
     let (shares, active) = (node.actors.holder.shares(), world.census.borrow().epoch.max(state.epoch));
-    for &root in world.plan.roots {
-        let Some(share) = shares.in_use_of(root).filter(|share| share.epoch == active) else {
-            return Some(format!("has no share of root {} in epoch {active}", root.name()));
+    let (oldest, newest) = (state.oldest_generation(), state.newest_generation());
+    for (generation, &root) in (oldest.0..=newest.0).flat_map(|number| world.plan.roots.iter().map(move |root| (Generation(number), root)))
+    {
+        let Some(share) = shares.of(generation).in_use_of(root).filter(|share| share.epoch == active) else {
+            return Some(format!("has no share of root {} of generation {generation} in epoch {active}", root.name()));
         };
-        let mut kept = shares.epochs_kept(root).into_iter().chain(world.disk(node.process.seat, |disk| disk.epochs(root)));
+        let sealed = world.disk(node.process.seat, |disk| disk.shares_of(root));
+        let mut held = shares.generations().into_iter().chain(sealed.iter().map(|(_, generation)| *generation));
+        if let Some(destroyed) = held.find(|generation| state.is_destroyed(*generation)) {
+            return Some(format!("still has a share of the destroyed generation {destroyed}"));
+        }
+        let mut kept = shares.epochs_kept(root).into_iter().chain(sealed.iter().map(|(epoch, _)| *epoch));
         if let Some(old) = kept.find(|epoch| *epoch < active) {
             return Some(format!("still has its share of root {} in epoch {old}", root.name()));
         }

@@ -12,8 +12,10 @@ use crate::random::{self, Stream};
 
 /// The true time at the start of every run: 2026-01-01.
 pub(crate) const BEGAN: UnixMillis = UnixMillis(1_767_225_600_000);
-/// A run that takes longer in real time hangs, and `SIGALRM` ends it.
-const REAL_SECONDS_MAX: u32 = 300;
+/// A run that takes more processor time loops, and the kernel ends it. Other work on the machine does not count.
+const PROCESSOR_SECONDS_MAX: libc::rlim_t = 300;
+/// A run that takes longer in real time is blocked, and `SIGALRM` ends it.
+const REAL_SECONDS_MAX: u32 = 1800;
 
 static STARTED: AtomicBool = AtomicBool::new(false);
 static ELAPSED_MS: AtomicU64 = AtomicU64::new(0);
@@ -24,6 +26,9 @@ pub(crate) fn start(seed: u64) {
     random::SIMULATOR.seed(seed);
     SHIPPED.seed(!seed);
     STARTED.store(true, Relaxed);
+    let limit = libc::rlimit { rlim_cur: PROCESSOR_SECONDS_MAX, rlim_max: PROCESSOR_SECONDS_MAX };
+    // SAFETY: `limit` is valid for the read.
+    unsafe { libc::setrlimit(libc::RLIMIT_CPU, &raw const limit) };
     // SAFETY: `alarm` has no preconditions.
     unsafe { libc::alarm(REAL_SECONDS_MAX) };
 }

@@ -2,7 +2,7 @@
 
 use dstack_protocol::command::Command;
 use dstack_protocol::governance::{ActionKind, Object};
-use dstack_protocol::{AppId, RootTag, Seat};
+use dstack_protocol::{AppId, Generation, RootTag, Seat};
 use dstack_rules::{Answer, Event};
 use futures::future::join_all;
 use tokio::task::spawn_local;
@@ -11,9 +11,10 @@ use crate::cell::SyncCell;
 use crate::clients::{self, APPS};
 use crate::executor::{self, Process, sleep, until};
 use crate::guest::Guest;
+use crate::injection::keeps_down;
 use crate::random::{self, between, chance, pick, shuffled};
 use crate::world::World;
-use crate::{operators, shares, timeline};
+use crate::{operators, rotation, shares, timeline};
 
 /// The time that a cluster has to recover from its last fault.
 const GRACE_MS: u64 = 10_000;
@@ -68,7 +69,7 @@ pub(crate) async fn run(world: World) {
 async fn operate(world: World, guests: &[Guest], kind: u64) {
     let seats = shuffled(world.honest());
     let (seat, app) = (seats[0], between(0, 1) as usize);
-    let request = |app: usize| Some(guests.get(app)?.request(clients::beacon(world, seat)?));
+    let request = |app: usize| Some(guests.get(app)?.request_of(generation(world, seat, APPS[app]), clients::beacon(world, seat)?));
     match kind {
         _ if chance(world.plan.checkpoint_percent) => drop(clients::propose(world, seat, Command::Checkpoint).await),
         _ if chance(world.plan.refresh_percent) => drop(clients::refresh(world, seat).await),
@@ -83,7 +84,9 @@ async fn operate(world: World, guests: &[Guest], kind: u64) {
         }
         2 => drop(clients::read(world, seat, chance(50).then_some(APPS[app])).await),
         3..=5 if let Some(request) = request(app) => drop(clients::release(world, &seats[..2], &request).await),
-        6..=7 if let Some(guest) = guests.get(app) => drop(clients::release_legacy(world, seat, guest).await),
+        6..=7 if let Some(guest) = guests.get(app) => {
+            drop(clients::release_legacy_of(world, seat, guest, generation(world, seat, guest.app)).await)
+        }
         _ => {
             clients::write(world, seat).await;
             if chance(40) {
@@ -91,6 +94,17 @@ async fn operate(world: World, guests: &[Guest], kind: u64) {
             }
         }
     }
+}
+
+/// The generation of the app, as the node knows it.
+fn current_generation(world: World, seat: Seat, app: AppId) -> Generation {
+    world.node(seat).and_then(|node| node.read(|state| state.generation_of(&app)).ok()).unwrap_or(Generation(0))
+}
+
+/// The generation that a guest asks for. Some ask for a neighbour, which may be destroyed, or not yet in use.
+fn generation(world: World, seat: Seat, app: AppId) -> Generation {
+    let current = current_generation(world, seat, app);
+    if world.plan.rotates { Generation(current.0.saturating_add_signed(pick(&[-1, 0, 0, 0, 1]))) } else { current }
 }
 
 /// Ends a run whose faults have ended: after the grace period, every honest node must serve every kind of request.
@@ -105,7 +119,13 @@ pub(crate) async fn finish(world: World) {
     // Apps that are still being registered may need their timelock. Without them there is no probe, which breaks the rule too.
     if let Some(guests) = until(GRACE_MS, || *GUESTS.borrow()).await {
         join_all(seats().map(|seat| probe(world, seat, guests.first()))).await;
+        if world.plan.rotates && !world.seats().into_iter().any(keeps_down) {
+            rotation::finish(world).await;
+            sleep(1000).await;
+            join_all(seats().map(|seat| probe(world, seat, guests.first()))).await;
+        }
     }
+    rotation::await_key_generation(world).await;
     shares::finish(world).await;
     // The followers apply the last writes.
     sleep(500).await;
@@ -119,7 +139,8 @@ async fn probe(world: World, seat: Seat, guest: Option<&Guest>) {
     clients::read(world, seat, None).await;
     clients::govern(world, seat, ActionKind::SetAppPolicy, Object::App(AppId(random::bytes()))).await;
     if let Some(guest) = guest {
-        clients::release_legacy(world, seat, guest).await;
-        clients::release(world, &[seat], &guest.request(clients::beacon(world, seat).unwrap_or_default())).await;
+        let generation = || current_generation(world, seat, guest.app);
+        clients::release_legacy_of(world, seat, guest, generation()).await;
+        clients::release(world, &[seat], &guest.request_of(generation(), clients::beacon(world, seat).unwrap_or_default())).await;
     }
 }

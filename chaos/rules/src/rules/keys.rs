@@ -23,11 +23,13 @@ pub(super) fn derived(index: &Index<'_>) -> Verdict {
 }
 
 pub(super) fn roots(index: &Index<'_>) -> Verdict {
-    let mut keys = BTreeMap::new();
+    let (mut keys, mut generations) = (BTreeMap::new(), BTreeMap::new());
     for (at, event) in index.events() {
-        let Event::Root { node, root, public_key, .. } = event else { continue };
-        let (other, first) = *keys.entry(root).or_insert((node, public_key));
+        let Event::Root { node, generation, root, public_key, .. } = event else { continue };
+        let (other, first) = *keys.entry((generation, root)).or_insert((node, public_key));
         require!(first == public_key, at, "root {} has another public key at node {node} than it had at node {other}", root.name());
+        let owner = *generations.entry((root, public_key)).or_insert(generation);
+        require!(owner == generation, at, "root {} of generation {generation} equals that of generation {owner}", root.name());
     }
     Ok(())
 }

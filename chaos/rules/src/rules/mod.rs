@@ -2,6 +2,7 @@
 
 mod agreement;
 mod attacks;
+mod generations;
 mod keys;
 mod leaders;
 mod liveness;
@@ -51,17 +52,18 @@ const ACROSS_RECOVERIES: u8 = 6;
 
 type Clause = fn(&Index<'_>) -> Verdict;
 
-const RULES: [(u8, &str, &[Clause]); 12] = [
+const RULES: [(u8, &str, &[Clause]); 13] = [
     (1, "honest nodes agree", &[agreement::leaves, agreement::states, agreement::acknowledged, agreement::once, agreement::heads]),
     (2, "one leader a term, and nothing goes back", &[leaders::unique, leaders::progress, leaders::votes]),
     (3, "no node stops by itself", &[stops::none]),
     (4, "no key without a record", &[records::partials, records::receipts]),
     (5, "a revocation stops releases", &[revocation::keys, revocation::partials, revocation::intents]),
     (6, "keys never change", &[keys::derived, keys::roots]),
-    (7, "a root takes t holders of one epoch", &[threshold::roots, threshold::partials, threshold::deals]),
+    (7, "a root takes t holders of one epoch", &[threshold::roots, threshold::generations, threshold::partials, threshold::deals]),
     (8, "answers are those of a replay", &[replay::writes, replay::reads, replay::releases, replay::governance, replay::admissions]),
     (9, "log time follows honest clocks", &[log_time::steps, log_time::clocks]),
     (10, "service resumes after the faults", &[liveness::served]),
     (11, "attacks stay refused", &[attacks::refused]),
     (12, "shares are replaced before they are erased", &[resharing::erasures, resharing::records, resharing::repairs]),
+    (13, "a generation serves from the move to its destruction", &[generations::keys, generations::intents]),
 ];

@@ -30,6 +30,18 @@ pub(super) fn roots(index: &Index<'_>) -> Verdict {
     Ok(())
 }
 
+/// One resharing passes all generations on, so they share the holders and the threshold of each epoch.
+pub(super) fn generations(index: &Index<'_>) -> Verdict {
+    let mut sharings = BTreeMap::new();
+    for (at, event) in index.trusted_events() {
+        let Event::Root { node, generation, epoch, threshold, holders, .. } = event else { continue };
+        let (other, first) = *sharings.entry(epoch).or_insert((generation, (threshold, holders)));
+        let agrees = other == generation || first == (threshold, holders);
+        require!(agrees, at, "generations {other} and {generation} are shared differently in epoch {epoch} at node {node}");
+    }
+    Ok(())
+}
+
 pub(super) fn partials(index: &Index<'_>) -> Verdict {
     let (mut holders_by_epoch, threshold) = (BTreeMap::new(), index.thresholds());
     for (_, event) in index.events() {

@@ -37,6 +37,7 @@ fn counts_add_up() {
         "releases: 6 tried, 2 retried, 2 failed, 2 refused as revoked",
         "leader changes: 2",
         "resharings: 0",
+        "new generations: 0",
         "leaves: 4 observed, 2 missed",
         "faults that hit: 2 of 4 (cut 2/4)",
         "refusals: 10 (APP_REVOKED 2, NO_LEADER 8)",

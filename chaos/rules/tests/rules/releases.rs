@@ -5,7 +5,7 @@ use dstack_protocol::governance::ActionKind::{Revoke, SetAppPolicy, Unrevoke};
 use dstack_protocol::log::RecordKind;
 use dstack_protocol::release::Intent;
 use dstack_protocol::release::Mode::{Client, Legacy};
-use dstack_protocol::{AppId, Epoch, NodeIndex, RootTag, Seat, Wire};
+use dstack_protocol::{AppId, Epoch, Generation, NodeIndex, RootTag, Seat, Wire};
 use dstack_rules::{Answer, Event, Key, Receipt};
 
 use crate::run::{NODE, Run, contrast, intent, keys, message, propose, release};
@@ -15,8 +15,12 @@ fn partial() -> Event {
 }
 
 pub(crate) fn root(key: u8, threshold: u16, holders: u16) -> Event {
+    root_of(Generation(0), key, threshold, holders)
+}
+
+pub(crate) fn root_of(generation: Generation, key: u8, threshold: u16, holders: u16) -> Event {
     let holders = (1..=holders).map(NodeIndex).collect();
-    Event::Root { node: NODE, root: RootTag::Prf, epoch: Epoch(1), threshold, public_key: vec![key], holders }
+    Event::Root { node: NODE, generation, root: RootTag::Prf, epoch: Epoch(1), threshold, public_key: vec![key], holders }
 }
 
 #[test]

@@ -15,8 +15,8 @@ use dstack_protocol::{AppId, NodeIndex, RefusalCode, Seat, UnixMillis, Wire as _
 use dstack_rules::Answer;
 use dstack_secret::Secret;
 use dstack_test_cluster::cluster::Cluster;
-use dstack_test_cluster::genesis::operators;
-use dstack_test_cluster::messages::{self, approvals};
+use dstack_test_keys::genesis::operators;
+use dstack_test_keys::messages::{self, approvals};
 use dstack_threshold::node_key::NodeKey;
 
 use super::liar::Liar;

@@ -110,6 +110,7 @@ pub(crate) fn all() -> Vec<Story> {
         upgrades::ten_upgrades_under_load: KEYLESS,
         upgrades::downgrade_is_refused_after_the_switch: Plan::CLUSTER,
         upgrades::new_generation_survives_restarts: KEYLESS,
+        upgrades::generation_is_destroyed_after_an_aborted_refresh: Plan::CLUSTER,
         recovery::total_loss_is_recovered: Plan { roots: &[RootTag::Prf, RootTag::Ca], ..KEYLESS },
         recovery::total_loss_of_sealed_disks_is_recovered: FIVE,
     ];

@@ -13,7 +13,7 @@ use dstack_protocol::recovery::{EXPORT_FILE, Export, RecoveryFile};
 use dstack_protocol::state::State;
 use dstack_rules::{Answer, Event};
 use dstack_secret::Secret;
-use dstack_test_cluster::genesis::operators;
+use dstack_test_keys::genesis::operators;
 use dstack_threshold::custodian_key::CustodianKey;
 use dstack_threshold::node_key::NodeKey;
 use tokio::task::spawn_local;

@@ -33,7 +33,7 @@ async fn switch(world: World) {
     take_census(world);
 }
 
-fn withhold(seat: Seat, kind: MessageKind) -> Injected {
+pub(super) fn withhold(seat: Seat, kind: MessageKind) -> Injected {
     let is_other = move |command: &mut Command| !matches!(command, Command::Ceremony(message) if message.kind == kind);
     inject("selective loss", &[seat], Effect::Proposals(Box::new(is_other)))
 }

@@ -1,6 +1,7 @@
 //! Stories of nodes that get another build or new roots. The builds differ in nothing but the newest format that they know.
 
 use dstack_ledger::commands::upgrade;
+use dstack_protocol::ceremony::MessageKind;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::upgrade::Format;
 use dstack_protocol::{Generation, RootTag, Seat};
@@ -8,10 +9,12 @@ use dstack_rules::Answer;
 use tokio::task::spawn_local;
 
 use super::opening::{A, B, C, led_by_a, until_state};
-use crate::clients::{act, write};
+use super::resharing::withhold;
+use crate::clients::{act, refresh, write};
 use crate::executor::{sleep, until};
 use crate::injection::{Effect, inject};
 use crate::random::{between, pick};
+use crate::rotation::{Step, advance, advance_to};
 use crate::shares::repaired;
 use crate::workload;
 use crate::world::World;
@@ -80,4 +83,18 @@ pub(super) async fn new_generation_survives_restarts(world: World) {
     until(15_000, || [A, B, C].into_iter().all(has_both).then_some(())).await.unwrap();
     assert_eq!(public_key(), before);
     clients.abort();
+}
+
+/// A refresh is aborted after the holders have sealed their shares of both generations. The resharing that then left the old generation
+/// out had the same epoch, so its erasure spared those shares.
+pub(super) async fn generation_is_destroyed_after_an_aborted_refresh(world: World) {
+    led_by_a(world).await;
+    assert!(advance_to(world, Step::Destroy).await);
+    let not_ready = withhold(C, MessageKind::Ready);
+    assert!(matches!(refresh(world, A).await, Answer::Written { .. }));
+    until(5000, || (world.disk(A, |disk| disk.shares_of(RootTag::Prf)).len() == 4).then_some(())).await.unwrap();
+    advance(world).await;
+    until_state(world, |state| state.is_destroyed(Generation(0)) && state.attempt.is_none()).await;
+    drop(not_ready);
+    until_state(world, |state| state.oldest_generation() == Generation(1) && state.epoch.0 == 2).await;
 }
