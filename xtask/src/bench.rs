@@ -13,9 +13,9 @@ use crate::{last_release, setup};
 
 /// The load generator, and the programs that its clusters need.
 const PROGRAMS: [&str; 7] =
-    ["dstack-load", "dstack-bench-cluster", "dstack-kms", "dstack-agent", "dstack-util", "dstack", "dstack-testkit"];
+    ["dstack-load", "dstack-bench-cluster", "dstack-kms", "dstack-agent", "dstack-util", "dstack", "dstack-emulator"];
 /// What `bench peers` needs of another commit. The first is ours, and is copied into its tree.
-const PEER_PROGRAMS: [&str; 4] = ["dstack-bench-cluster", "dstack-kms", "dstack", "dstack-testkit"];
+const PEER_PROGRAMS: [&str; 3] = ["dstack-bench-cluster", "dstack-kms", "dstack"];
 const BENCH_CLUSTER: &str = "chaos/testkit/src/bin/dstack-bench-cluster.rs";
 /// The commit of the committed baseline.
 const AGAINST: &str = "f4f5f67";
@@ -24,7 +24,7 @@ const AGAINST: &str = "f4f5f67";
 pub(crate) fn run(shell: &Shell, arguments: &[String]) -> anyhow::Result<()> {
     match arguments {
         [first, scenario @ ..] if first == "load" => {
-            setup::for_demo(shell)?;
+            setup::for_build(shell)?;
             load(shell, true, scenario)?
         }
         [first, options @ ..] if first == "peers" => {
@@ -36,7 +36,7 @@ pub(crate) fn run(shell: &Shell, arguments: &[String]) -> anyhow::Result<()> {
                     (options.get(at + 1).context("--against needs a commit")?.as_str(), rest)
                 }
             };
-            setup::for_demo(shell)?;
+            setup::for_build(shell)?;
             let (etcd, against) = (setup::etcd(shell)?, build_commit(shell, commit)?);
             let paths = [format!("--etcd={}", etcd.display()), format!("--against={}", against.display())];
             load(shell, true, &[std::slice::from_ref(first), &paths, &options].concat())?
@@ -58,9 +58,13 @@ pub(crate) fn once(shell: &Shell) -> anyhow::Result<String> {
 }
 
 fn load(shell: &Shell, is_release: bool, scenario: &[String]) -> anyhow::Result<Duration> {
-    let mut build = shell.cargo(&["build", "--locked", "--workspace"]);
-    build.args(is_release.then_some("--release")).args(PROGRAMS.iter().flat_map(|name| ["--bin", name]));
-    let built = shell.run(build)?;
+    let built = if is_release {
+        let mut build = shell.cargo(&["build", "--locked", "--workspace", "--release"]);
+        build.args(PROGRAMS.iter().flat_map(|name| ["--bin", name]));
+        shell.run(build)?
+    } else {
+        crate::build::programs(shell)?
+    };
     let mut load = shell.command(shell.target().join(if is_release { "release" } else { "debug" }).join("dstack-load"), &[]);
     load.args(scenario);
     Ok(built + shell.run(load)?)
@@ -81,14 +85,22 @@ fn build_commit(shell: &Shell, commit: &str) -> anyhow::Result<PathBuf> {
     }
     let tree = last_release::unpack(shell, hash.trim(), &folder)?;
     fs::create_dir_all(tree.join("chaos/testkit/src/bin"))?;
-    fs::copy(shell.root().join(BENCH_CLUSTER), tree.join(BENCH_CLUSTER))?;
+    let mut source = fs::read_to_string(shell.root().join(BENCH_CLUSTER))?;
+    let mut emulator = "dstack-emulator";
+    // In older commits, the emulator and the cluster of processes are parts of the testkit.
+    if !tree.join("dev/processes").is_dir() {
+        source = source.replace("dstack_processes", "dstack_testkit::cluster");
+        emulator = "dstack-testkit";
+    }
+    fs::write(tree.join(BENCH_CLUSTER), source)?;
+    let programs = [PEER_PROGRAMS.as_slice(), &[emulator]].concat();
     // Cargo tells its crates from ours by their version, and then updates only them in the lock file.
     let manifest = fs::read_to_string(tree.join("Cargo.toml"))?;
     fs::write(tree.join("Cargo.toml"), manifest.replacen(last_release::OWN_VERSION, "\nversion = \"0.0.0\"", 1))?;
     let mut build = shell.cargo(&["build", "--release", "--workspace"]);
-    build.args(PEER_PROGRAMS.iter().flat_map(|name| ["--bin", name])).current_dir(&tree).env("CARGO_TARGET_DIR", &target);
+    build.args(programs.iter().flat_map(|name| ["--bin", name])).current_dir(&tree).env("CARGO_TARGET_DIR", &target);
     shell.run(build)?;
-    for program in PEER_PROGRAMS {
+    for program in programs {
         fs::copy(target.join("release").join(program), folder.join(program)).with_context(|| format!("cannot copy {program}"))?;
     }
     fs::remove_dir_all(&tree).and_then(|()| fs::write(&stamp, inputs))?;

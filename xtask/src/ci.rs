@@ -1,31 +1,32 @@
-//! `cargo xtask ci`: checks, tests, runs under faults, and one run of each benchmark.
+//! `cargo xtask ci`: the checks, both tiers of tests, runs under faults, and one run of each benchmark.
+//!
+//! Every part is bounded by a count and has fixed seeds, so a commit gets the same verdict on every machine. Source: ADR 0061.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use crate::shell::{Shell, is_ci, seconds};
-use crate::{bench, chaos, check, planted, sim, test};
-
-/// CI ends a run after 90 minutes. A part that follows the tests takes up to five, and does not begin after this time (ADR 0061).
-const LAST_START: Duration = Duration::from_secs(80 * 60);
+use crate::shell::{Shell, seconds};
+use crate::{bench, chaos, check, planted, setup, sim, test};
 
 /// Runs the parts in order and stops at the first failure.
 pub(crate) fn run(shell: &Shell) -> anyhow::Result<()> {
     let begun = Instant::now();
-    let mut lines = check::run(shell)?;
+    setup::run(shell)?;
+    let mut lines = vec![format!("setup: {}", seconds(begun.elapsed()))];
+    lines.extend(check::run(shell)?);
     lines.push(planted::check(shell)?);
-    lines.extend(test::run(shell, &[], &[])?);
-    let mut if_time_remains = |command: &str, part: &dyn Fn() -> anyhow::Result<String>| {
-        let is_late = is_ci() && begun.elapsed() > LAST_START;
-        lines.push(if is_late { format!("NOT RUN, because the time is up: run `cargo xtask {command}` by hand") } else { part()? });
-        anyhow::Ok(())
-    };
-    if_time_remains("chaos --minutes 2", &|| chaos::run(shell, &["--minutes", "2"].map(String::from)))?;
-    if_time_remains("sim --minutes 4", &|| Ok(format!("simulation: passed, {}", seconds(sim::run(shell, &["--minutes", "4"])?))))?;
-    if_time_remains("bench --once", &|| bench::once(shell))?;
-    println!("\nci summary");
+    lines.extend(test::all(shell, true)?);
+    lines.push(sim::fixed_seeds(shell)?);
+    lines.push(chaos::fixed(shell)?);
+    lines.push(bench::once(shell)?);
+    summarize("ci", &lines, begun);
+    Ok(())
+}
+
+/// Prints a line for each part of a command, and its whole time.
+pub(crate) fn summarize(command: &str, lines: &[String], begun: Instant) {
+    println!("\n{command} summary");
     for line in lines {
         println!("  {line}");
     }
     println!("  total: {}", seconds(begun.elapsed()));
-    Ok(())
 }

@@ -7,34 +7,44 @@
 //! the hash of its sources and lock file. The others are unpacked below the target directory.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 
 use crate::cache::{Cache, filled, key};
-use crate::demo::Binaries;
-use crate::setup;
 use crate::shell::{Shell, find_program, is_ci, seconds};
 use crate::step::Step;
+use crate::{build, setup};
 
 const FOLDER: &str = "conformance";
 
-/// Sets up, builds the programs, runs.
-pub(crate) fn alone(shell: &Shell) -> anyhow::Result<Duration> {
-    setup::for_tests(shell)?;
-    Binaries::build(shell)?;
-    run(shell)
+/// Sets up, builds the programs, and runs all checks.
+pub(crate) fn alone(shell: &Shell) -> anyhow::Result<()> {
+    setup::for_conformance(shell)?;
+    build::programs(shell)?;
+    run_python(shell)?;
+    run_others(shell).map(drop)
 }
 
-/// Runs as part of `cargo xtask test`, which has built the programs. An unavailable SDK is reported as skipped, and is an error in CI.
-pub(crate) fn within_tests(shell: &Shell) -> anyhow::Result<String> {
-    match run(shell) {
-        Ok(elapsed) => Ok(format!("conformance with dstack's SDKs and guests: passed, {}", seconds(elapsed))),
+/// The part of the default tier, which has built the programs. Returns a summary line.
+pub(crate) fn python(shell: &Shell) -> anyhow::Result<String> {
+    summary("the Python SDK and dstack's guests", run_python(shell))
+}
+
+/// The part of the system tier, which has built the programs. Returns a summary line.
+pub(crate) fn other_languages(shell: &Shell) -> anyhow::Result<String> {
+    summary("the SDKs for JavaScript and Rust", run_others(shell))
+}
+
+/// An unavailable SDK is reported as skipped, and is an error in CI.
+fn summary(clients: &str, outcome: anyhow::Result<Duration>) -> anyhow::Result<String> {
+    match outcome {
+        Ok(elapsed) => Ok(format!("conformance with {clients}: passed, {}", seconds(elapsed))),
         Err(cause) if !is_ci() && cause.is::<Unavailable>() => {
             eprintln!("conformance: {cause:#}");
-            Ok(format!("conformance with dstack's SDKs and guests: SKIPPED ({cause})"))
+            Ok(format!("conformance with {clients}: SKIPPED ({cause})"))
         }
         Err(cause) => Err(cause),
     }
@@ -50,31 +60,42 @@ impl std::fmt::Display for Unavailable {
     }
 }
 
-fn run(shell: &Shell) -> anyhow::Result<Duration> {
-    let python = python(shell).context(Unavailable("Python"))?;
+fn run_python(shell: &Shell) -> anyhow::Result<Duration> {
+    let python = python_sdk(shell).context(Unavailable("Python"))?;
+    by_hand(shell)?;
+    let all = shell.run(beside_cluster(shell, &python, &[], &[BY_HAND, PYTHON_CHECKS].concat()))?;
+    // The server certificate depends on the platform of the nodes and on the algorithm of the root.
+    Ok(all + shell.run(beside_cluster(shell, &python, &["--nitro", "--p256"], r#""$PYTHON" "$PY/examiner""#))?)
+}
+
+fn run_others(shell: &Shell) -> anyhow::Result<Duration> {
+    let python = python_sdk(shell).context(Unavailable("Python"))?;
     let js = js(shell).context(Unavailable("JavaScript"))?;
     let rust = rust(shell).context(Unavailable("Rust"))?;
     by_hand(shell)?;
-    let beside_cluster = |options: &[&str], script: &str| {
-        let mut guest = shell.command(shell.target().join("debug/dstack-testkit"), &["guest", "--examples"]);
-        guest.arg(shell.root().join("examples")).args(options).args(["--", "sh", "-ec", script]);
-        guest.env("PYTHON", &python).env("PY", shell.root().join(FOLDER).join("python")).env("JS", &js).env("RUST", &rust);
-        // With `PYTHONOPTIMIZE`, Python would skip every `assert`.
-        guest.env("PYTHONDONTWRITEBYTECODE", "1").env_remove("PYTHONOPTIMIZE");
-        shell.run(guest)
-    };
-    let all = beside_cluster(&[], CHECKS)?;
-    // The server certificate depends on the platform of the nodes and on the algorithm of the root.
-    Ok(all + beside_cluster(&["--nitro", "--p256"], r#""$PYTHON" "$PY/examiner""#)?)
+    let mut checks = beside_cluster(shell, &python, &[], &[BY_HAND, OTHER_CHECKS].concat());
+    checks.env("JS", js).env("RUST", rust);
+    shell.run(checks)
 }
 
-/// The examiner, each SDK's check, then the page's lines, which print the same app and key with SDKs of both generations.
-const CHECKS: &str = r#""$PYTHON" "$PY/examiner" --faults
-"$PYTHON" "$PY/check.py"; node "$JS/check.mjs"; "$RUST"
-"$PYTHON" "$PY/sdk-0.6/check.py"; node "$JS/sdk-0.6/check.mjs"
-line=$("$PYTHON" "$JS/../by_hand.py"); test -n "$line"
+/// A command that runs `script` with the addresses of a new cluster and its agent.
+fn beside_cluster(shell: &Shell, python: &Path, options: &[&str], script: &str) -> Command {
+    let mut guest = shell.command(shell.target().join("debug/dstack-testkit"), &["guest", "--examples"]);
+    guest.arg(shell.root().join("examples")).args(options).args(["--", "sh", "-ec", script]);
+    guest.env("PYTHON", python).env("PY", shell.root().join(FOLDER).join("python")).env("WORK", shell.target().join(FOLDER));
+    // With `PYTHONOPTIMIZE`, Python would skip every `assert`.
+    guest.env("PYTHONDONTWRITEBYTECODE", "1").env_remove("PYTHONOPTIMIZE");
+    guest
+}
+
+/// Runs the page's lines with the published Python SDK. `same` demands that another SDK prints the same app and key.
+const BY_HAND: &str = r#"line=$("$PYTHON" "$WORK/by_hand.py"); test -n "$line"
 same() { other=$("$@"); echo "by hand $other"; test "$other" = "$line"; }
-same env PYTHONPATH="$PY/sdk-0.6" "$PYTHON" "$JS/../by_hand.py"
+"#;
+const PYTHON_CHECKS: &str = r#""$PYTHON" "$PY/examiner" --faults
+"$PYTHON" "$PY/check.py"; "$PYTHON" "$PY/sdk-0.6/check.py"
+same env PYTHONPATH="$PY/sdk-0.6" "$PYTHON" "$WORK/by_hand.py""#;
+const OTHER_CHECKS: &str = r#"node "$JS/check.mjs"; node "$JS/sdk-0.6/check.mjs"; "$RUST"
 same node "$JS/by_hand.mjs"
 same node "$JS/sdk-0.6/by_hand.mjs""#;
 
@@ -89,7 +110,8 @@ fn by_hand(shell: &Shell) -> anyhow::Result<()> {
     if !missing.is_empty() {
         bail!("{PAGE} shows lines of Rust that conformance/rust/src/main.rs does not run: {}", missing.join("; "));
     }
-    let folder = shell.target().join("conformance");
+    let folder = shell.target().join(FOLDER);
+    fs::create_dir_all(folder.join("js/sdk-0.6"))?;
     for (kind, name) in [("python", "by_hand.py"), ("js", "js/by_hand.mjs"), ("js", "js/sdk-0.6/by_hand.mjs")] {
         fs::write(folder.join(name), block(&page, kind)?).with_context(|| format!("cannot write {name}"))?;
     }
@@ -108,16 +130,12 @@ fn block<'a>(page: &'a str, kind: &str) -> anyhow::Result<&'a str> {
 }
 
 /// The interpreter of an environment that has the SDK.
-fn python(shell: &Shell) -> anyhow::Result<PathBuf> {
+fn python_sdk(shell: &Shell) -> anyhow::Result<PathBuf> {
     let list = shell.root().join(FOLDER).join("python/requirements.txt");
     let folder = shell.target().join("conformance/python");
     let interpreter = folder.join("bin/python");
     filled(&folder, &[&list], || {
         let python = find_program("python3").context("no python3")?;
-        if !shell.works(shell.command(&python, &["-c", "import ensurepip"])) {
-            // Debian keeps what an environment needs in a package of its own.
-            setup::Apt::at_hand(shell)?.install(shell, &["python3-venv"])?;
-        }
         let mut make = shell.command(python, &["-m", "venv"]);
         make.arg(&folder);
         shell.run(make)?;

@@ -1,83 +1,87 @@
 //! `cargo xtask demo`.
 //!
-//! Builds the programs and starts `dstack-testkit demo`, `life` or `years`, so that xtask links no crate of the product.
+//! It builds the programs and then becomes the one that tells the story, so that xtask links no crate of the product.
 
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
+use std::process::Command;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 
 use crate::shell::Shell;
-use crate::{last_release, setup, tee};
+use crate::{build, last_release, setup, tee};
+
+/// The packages of the main story. Without their default features they need no EVM, no OpenTelemetry, no sled and no TPM library.
+const PACKAGES: [&str; 5] = ["dstack-node", "dstack-guest", "dstack-util", "dstack-cli", "dstack-dev"];
+const FEATURES: &str = "dstack-node/software-tee";
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub(crate) enum Story {
+    /// One compose file becomes an enclave image for AWS and the disks of a VM for Google Cloud
+    Clouds,
     /// A month in a minute: restarts, a refresh, a total loss and the recovery
     Life,
     /// Years under load: ten upgrades, growth, an old disk, new nodes and new roots
     Years,
 }
 
-/// Sets up, builds, and replaces this process with the demo, so that signals reach the demo and it can clean up.
+/// Sets up, builds, and replaces this process with the story, so that signals reach it and it can clean up.
 pub(crate) fn run(shell: &Shell, story: Option<Story>, keep: bool) -> anyhow::Result<()> {
-    eprintln!("demo, step 1 of 3: installing the C compiler, the TPM library and tools for images where they are missing");
-    setup::for_demo(shell)?;
-    eprintln!("demo, step 2 of 3: building {}", Binaries::NAMES.join(", "));
-    eprintln!(
-        "The first build takes about seven minutes on two cores. Cargo names each crate; aws-lc-sys and dstack-threshold take longest."
-    );
-    let has_upgrades = matches!(story, Some(Story::Years));
-    if has_upgrades {
-        last_release::build(shell)?;
-    }
-    // Before the other programs, some of which have the same names.
-    let parts = story.is_none().then(|| setup::for_samples(shell).and_then(|()| tee::parts_of_images(shell)));
-    let kit = parts.and_then(|parts| parts.inspect_err(|cause| eprintln!("demo: the step `dstack build` is left out ({cause:#})")).ok());
-    let binaries = Binaries::build(shell)?;
-    eprintln!("demo, step 3 of 3: forming a cluster of three nodes on emulated TEEs");
-    let verb = match story {
-        None => "demo",
-        Some(Story::Life) => "life",
-        Some(Story::Years) => "years",
+    let mut command = match story {
+        None => main_story(shell, keep)?,
+        Some(story) => longer_story(shell, story)?,
     };
-    let mut story = shell.command(binaries.path("dstack-testkit"), &[verb, "--examples"]);
-    story.arg(shell.root().join("examples"));
-    if let Some(node) = Some(shell.target().join("last-release/dstack-kms")).filter(|node| has_upgrades && node.is_file()) {
-        story.arg("--last-release").arg(shell.root().join(node));
-    }
-    if let Some(kit) = kit {
-        story.arg("--kit").arg(kit);
-    }
-    if keep {
-        story.arg("--keep");
-    }
-    let cause = story.exec();
-    Err(cause).context("cannot start dstack-testkit")
+    eprintln!("\ndemo, step 3 of 3: forming a cluster of three nodes on emulated TEEs");
+    let cause = command.exec();
+    Err(cause).with_context(|| format!("cannot start {}", command.get_program().display()))
 }
 
-/// The programs that the demo runs, built in the dev profile.
-pub(crate) struct Binaries {
-    folder: PathBuf,
+fn main_story(shell: &Shell, keep: bool) -> anyhow::Result<Command> {
+    eprintln!("demo, step 1 of 3: it needs a C compiler, and installs nothing else");
+    setup::for_demo(shell)?;
+
+    eprintln!("demo, step 2 of 3: building the node, the agent, the guest's utility, the CLI and the emulator");
+    announce(7);
+    let mut build = shell.cargo(&["build", "--locked", "--profile", "demo", "--bins", "--no-default-features", "--features", FEATURES]);
+    build.args(PACKAGES.iter().flat_map(|package| ["--package", package]));
+    shell.run(build)?;
+
+    let mut story = shell.command(shell.target().join("demo/dstack-emulator"), &["demo", "--examples", "examples"]);
+    story.args(keep.then_some("--keep"));
+    Ok(story)
 }
 
-impl Binaries {
-    const NAMES: [&str; 5] = ["dstack-kms", "dstack-agent", "dstack-util", "dstack", "dstack-testkit"];
-
-    /// Builds all of them in one run of cargo.
-    pub(crate) fn build(shell: &Shell) -> anyhow::Result<Self> {
-        let mut command = shell.cargo(&["build", "--locked", "--workspace"]);
-        for name in Self::NAMES {
-            command.args(["--bin", name]);
-        }
-        shell.run(command)?;
-        let binaries = Self { folder: shell.target().join("debug") };
-        for name in Self::NAMES {
-            ensure!(binaries.path(name).is_file(), "cargo built no {name}");
-        }
-        Ok(binaries)
+/// These stories use the programs of the tests, which have every feature.
+fn longer_story(shell: &Shell, story: Story) -> anyhow::Result<Command> {
+    eprintln!("demo, step 1 of 3: installing what is missing");
+    match story {
+        Story::Clouds => setup::for_samples(shell)?,
+        Story::Life | Story::Years => setup::for_build(shell)?,
     }
 
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.join(name)
+    eprintln!("demo, step 2 of 3: building the programs with all their features; `cargo xtask test` shares that build");
+    let mut command = shell.command(shell.target().join("debug/dstack-testkit"), &[]);
+    match story {
+        Story::Clouds => {
+            announce(17);
+            command.args(["clouds", "--kit"]).arg(tee::parts_of_images(shell)?);
+        }
+        Story::Life => {
+            announce(15);
+            command.args(["life", "--examples", "examples"]);
+        }
+        Story::Years => {
+            announce(22);
+            command.args(["years", "--examples", "examples"]);
+            if let Some(folder) = last_release::build(shell)? {
+                command.arg("--last-release").arg(folder.join("dstack-kms"));
+            }
+        }
     }
+    build::programs(shell)?;
+    Ok(command)
+}
+
+/// Says how long a build from nothing takes. The figures were measured on the slowest machine that we know (ADR 0061).
+fn announce(minutes: u32) {
+    eprintln!("The first build takes about {minutes} minutes on two cores of a 2 GHz Xeon, and less on a newer or larger machine.");
 }

@@ -5,6 +5,7 @@
 
 mod attestation_tables;
 mod bench;
+mod build;
 mod cache;
 mod chain_kit;
 mod chaos;
@@ -15,26 +16,31 @@ mod demo;
 mod deny;
 mod docs;
 mod doctests;
+mod explore;
 mod fuzz;
 mod last_release;
 mod methods;
 mod metric;
 mod monitoring;
+mod node_crates;
 mod package;
 mod planted;
 mod setup;
 mod shell;
 mod sim;
 mod site;
+mod slowest;
 mod step;
 mod tee;
 mod test;
 mod tidy;
 mod tools;
+mod variants;
 mod workspace;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Instant;
 
 use clap::{Parser, Subcommand};
 
@@ -50,11 +56,7 @@ struct Arguments {
 #[derive(Subcommand)]
 enum Command {
     /// Install what the other commands need and say what was installed
-    Setup {
-        /// Also build and keep what tests of devices need, see `test --help`
-        #[arg(long)]
-        tee: bool,
-    },
+    Setup,
     /// The story of the README on this machine: three nodes, two apps, a killed leader, a refused change
     Demo {
         /// Another story
@@ -73,22 +75,25 @@ enum Command {
         /// Build nothing, and take the node from this folder, such as target/debug
         #[arg(long, value_name = "DIR")]
         from: Option<PathBuf>,
+        /// Build a node that can ask contracts on a chain
+        #[arg(long, conflicts_with = "from")]
+        chain: bool,
     },
     /// Read-only: format, lints, tidy, dependency rules, documentation, the site
     Check,
     /// Only the rules of the tree itself: dependencies between crates, import circles, references, module docs, lengths, words, generated files
     Tidy,
-    /// All tests: nextest, then documentation tests
+    /// The tests that need only our programs and a few packages; --system adds those that boot or install something
     ///
-    /// The first run on a machine builds QEMU and what belongs to an enclave, about ten minutes of processor time, and keeps it in
-    /// $XDG_CACHE_HOME/dstack-kms, else ~/.cache/dstack-kms. Where that cannot be had, one test says that it is skipped; in CI it fails.
+    /// The default tier has the unit and property tests, clusters of processes, the simulator's scenarios and the Python SDK.
+    ///
+    /// The system tier adds QEMU, the packages in a clean Debian root, a browser, a chain, the last release, a lying node, and the SDKs
+    /// for JavaScript and Rust. Its first run builds QEMU and keeps it in $XDG_CACHE_HOME/dstack-kms, else ~/.cache/dstack-kms. Where
+    /// something cannot be had, its test says that it is skipped; in CI it fails.
     Test {
-        /// Only tests of devices against something real: configfs-tsm by FUSE, a TPM by swtpm, a Nitro enclave in QEMU
-        #[arg(long, conflicts_with_all = ["packages", "filters"])]
-        tee: bool,
-        /// Only the test that installs the Debian packages in a clean root and starts them under systemd; needs root
-        #[arg(long, conflicts_with_all = ["tee", "packages", "filters"])]
-        installed: bool,
+        /// Also run the system tier
+        #[arg(long)]
+        system: bool,
         /// Only packages of this name (repeatable); all by default
         #[arg(short, long = "package", value_name = "NAME")]
         packages: Vec<String>,
@@ -96,7 +101,7 @@ enum Command {
         #[arg(trailing_var_arg = true)]
         filters: Vec<String>,
     },
-    /// dstack's SDKs and an examiner that acts as its guests, against an agent and three nodes: part of `test`
+    /// dstack's SDKs and an examiner that acts as its guests, against an agent and three nodes: part of `test --system`
     Conformance,
     /// Real nodes in network namespaces under faults, checked against the rules; needs root or sudo (docs/chaos.md)
     Chaos {
@@ -112,6 +117,12 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// Search for bugs with new seeds: the simulator, then the property, crash and mutation tests. A seed that fails joins the fixed ones
+    Explore {
+        /// Minutes for the simulator
+        #[arg(long, default_value_t = 10)]
+        minutes: u32,
+    },
     /// Debian packages, an archive and their checksums in target/package, from a release build (docs/install.md)
     Package {
         /// Build nothing, and package the programs in this folder, such as target/debug; the version gets the suffix ~local
@@ -120,7 +131,7 @@ enum Command {
     },
     /// Format the sources, and apply the lints that fix themselves
     Fix,
-    /// Exactly what CI runs: check, test, chaos, sim, and each benchmark once
+    /// Exactly what CI runs: check, both tiers of tests, the fixed seeds of sim and chaos, and each benchmark once
     Ci,
     /// Microbenchmarks; `bench load SCENARIO` for load on a cluster; `bench peers [--against COMMIT]` for comparisons and their gate
     Bench {
@@ -139,7 +150,7 @@ enum Command {
         /// Only this target
         target: Option<String>,
     },
-    /// Write the generated documents (docs/errors.md, docs/metrics.md, monitoring/)
+    /// Write the generated documents (docs/errors.md, docs/metrics.md, monitoring/, cluster/node/crates.txt)
     Docs,
     /// Build docs/ as a site in target/site, and check its links and its table of contents
     Site {
@@ -162,26 +173,35 @@ fn main() -> ExitCode {
 
 fn run(shell: &Shell, command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Setup { tee } => setup::run(shell).and_then(|()| if tee { tee::kit(shell, true).map(drop) } else { Ok(()) }),
+        Command::Setup => setup::run(shell),
         Command::Demo { story, keep } => demo::run(shell, story, keep),
         Command::Kit => tee::print_kit(shell),
         Command::ChainKit => chain_kit::make(shell).map(|kit| println!("export {}={}", chain_kit::VARIABLE, kit.display())),
-        Command::NodeParts { from } => {
-            let parts = tee::node_parts::make(shell, &package::programs(shell, from.as_deref())?.join("dstack-kms"))?;
+        Command::NodeParts { from, chain } => {
+            let variant = if chain { variants::IMAGE_WITH_CHAIN } else { variants::IMAGE };
+            let parts = tee::node_parts::make(shell, &package::image_node(shell, from.as_deref(), variant)?)?;
             println!("export {}={}", tee::node_parts::VARIABLE, parts.display());
             Ok(())
         }
         Command::Check => check::run(shell).map(drop),
         Command::Tidy => tidy::run(shell).map(drop),
-        Command::Test { tee: true, .. } => test::devices(shell).map(drop),
-        Command::Test { installed: true, .. } => test::installed(shell).map(drop),
-        Command::Test { packages, filters, .. } => test::run(shell, &packages, &filters).map(drop),
-        Command::Conformance => conformance::alone(shell).map(drop),
+        Command::Test { system, packages, filters } if packages.is_empty() && filters.is_empty() => {
+            let begun = Instant::now();
+            ci::summarize("test", &test::all(shell, system)?, begun);
+            Ok(())
+        }
+        Command::Test { system, packages, filters } => test::selected(shell, system, &packages, &filters),
+        Command::Conformance => conformance::alone(shell),
         Command::Chaos { options } => chaos::run(shell, &options).map(drop),
         Command::Sim { arguments } => match arguments.split_first() {
             Some((first, numbers)) if first == "--planted" => planted::run(shell, numbers),
             _ => sim::run(shell, &arguments).map(drop),
         },
+        Command::Explore { minutes } => {
+            let begun = Instant::now();
+            ci::summarize("explore", &explore::run(shell, minutes)?, begun);
+            Ok(())
+        }
         Command::Package { from } => package::run(shell, from.as_deref()).map(drop),
         Command::Fix => check::fix(shell),
         Command::Ci => ci::run(shell),

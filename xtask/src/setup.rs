@@ -1,10 +1,12 @@
 //! Installation of missing Debian packages and cargo tools.
 //!
-//! Owns: the tables of both, with reasons. Never: touches what is already there; a program found on the path counts, wherever it came
-//! from.
+//! Each command names the packages that it lacks, with their reasons, and then installs them by one call of apt-get.
+//!
+//! Never: touches what is already there; a program found on the path counts, wherever it came from.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Once;
 
 use anyhow::{Context, bail};
 
@@ -16,90 +18,74 @@ struct Debian {
     /// Program, or file by its whole path, whose presence shows that the package is not needed.
     probe: &'static str,
     reason: &'static str,
-    /// Whether the build itself needs it; the others serve single tests or checks.
-    required: bool,
 }
 
-const DEBIAN: &[Debian] = &[
-    Debian {
-        package: "build-essential",
-        probe: "cc",
-        reason: "C compiler and linker: aws-lc, ring and every build script",
-        required: true,
-    },
-    Debian { package: "pkg-config", probe: "pkg-config", reason: "finds the TPM library for dstack-kms and dstack-agent", required: true },
-    Debian {
-        package: "libtss2-dev",
-        probe: "/usr/include/tss2/tss2_esys.h",
-        reason: "TPM library of dstack-kms and dstack-agent (device gcp)",
-        required: true,
-    },
-    Debian { package: "swtpm", probe: "swtpm", reason: "a real TPM 2.0 in software, for tests of the TPM devices", required: false },
-    Debian { package: "python3-pip", probe: "pip3", reason: "fetches the published Python SDK", required: false },
-    Debian {
-        package: "e2fsprogs",
-        probe: "mkfs.ext4",
-        reason: "file systems that lose power or run full, in tests of storage",
-        required: false,
-    },
-    Debian { package: "cryptsetup-bin", probe: "cryptsetup", reason: "real LUKS2 disks, in tests of the guest's boot", required: false },
-    Debian {
-        package: "curl",
-        probe: "curl",
-        reason: "an independent HTTP client, in tests and in the commands of docs/dstack-compat.md",
-        required: false,
-    },
-    Debian {
-        package: "jq",
-        probe: "jq",
-        reason: "reads JSON in the commands of docs/dstack-compat.md, which a test runs",
-        required: false,
-    },
-    Debian { package: "openssl", probe: "openssl", reason: "an independent judge of certificates, in tests", required: false },
-    Debian { package: "npm", probe: "npm", reason: "fetches the published JavaScript SDK, which Node.js runs", required: false },
-    Debian { package: "chromium", probe: "chromium", reason: "a real browser, in the test of `dstack console`", required: false },
-    Debian { package: "chromium-driver", probe: "chromedriver", reason: "drives that browser", required: false },
-    Debian { package: "faketime", probe: "faketime", reason: "a node with a wrong clock, in a test", required: false },
-    Debian { package: "skopeo", probe: "skopeo", reason: "pushes images to a registry, in a test", required: false },
-    Debian { package: "cpio", probe: "cpio", reason: "an independent reader of ramdisks, in a test", required: false },
-    Debian { package: "qemu-system-x86", probe: "qemu-system-x86_64", reason: "boots a disk image, in a test", required: false },
-    Debian { package: "socat", probe: "socat", reason: "connects a node image to an emulated TEE, in a test", required: false },
-    Debian { package: "ovmf", probe: "/usr/share/OVMF/OVMF_CODE_4M.fd", reason: "the firmware that measures it", required: false },
+const fn row(package: &'static str, probe: &'static str, reason: &'static str) -> Debian {
+    Debian { package, probe, reason }
+}
+
+const COMPILER: &[Debian] = &[row("build-essential", "cc", "C compiler and linker, for aws-lc and every build script")];
+
+/// With [`COMPILER`], the prerequisites of a build with all features.
+const TPM: &[Debian] = &[
+    row("pkg-config", "pkg-config", "finds the TPM library"),
+    row("libtss2-dev", "/usr/include/tss2/tss2_esys.h", "TPM library of dstack-kms and dstack-agent (device gcp)"),
+];
+
+const PYTHON: &[Debian] = &[row("python3-venv", "/usr/share/doc/python3-venv", "an environment for the published Python SDK")];
+const NPM: &[Debian] = &[row("npm", "npm", "fetches the published JavaScript SDK, which Node.js runs, and anvil")];
+
+/// What both the tests and the chaos harness inject faults with.
+const FAULTS: &[Debian] =
+    &[row("e2fsprogs", "mkfs.ext4", "file systems that lose power or run full"), row("faketime", "faketime", "a node with a wrong clock")];
+
+const DEFAULT_TIER: &[Debian] = &[
+    row("swtpm", "swtpm", "a real TPM 2.0 in software, for the tests of the TPM devices"),
+    row("cryptsetup-bin", "cryptsetup", "real LUKS2 disks, in tests of the guest's boot"),
+    row("curl", "curl", "an independent HTTP client, in tests and in documented commands"),
+    row("jq", "jq", "reads JSON in documented commands, which tests run"),
+    row("procps", "pgrep", "finds and signals processes in documented commands"),
+    row("openssl", "openssl", "an independent judge of certificates"),
+];
+
+const SYSTEM_TIER: &[Debian] = &[
+    row("chromium", "chromium", "a real browser, in the test of `dstack console`"),
+    row("chromium-driver", "chromedriver", "drives that browser"),
+    row("skopeo", "skopeo", "pushes images to a registry"),
+    row("cpio", "cpio", "an independent reader of ramdisks"),
+    row("qemu-system-x86", "qemu-system-x86_64", "boots a disk image"),
+    row("socat", "socat", "connects a node image to an emulated TEE"),
+    row("ovmf", "/usr/share/OVMF/OVMF_CODE_4M.fd", "the firmware that measures it"),
 ];
 
 /// The packages of which the sample inputs of `dstack build` are made.
 const SAMPLES: &[Debian] = &[
-    Debian { package: "curl", probe: "curl", reason: "a program of the sample image", required: false },
-    Debian { package: "busybox-static", probe: "/usr/share/doc/busybox-static/copyright", reason: "its other programs", required: false },
-    Debian { package: "umoci", probe: "umoci", reason: "makes the sample image", required: false },
-    Debian {
-        package: "systemd-boot-efi",
-        probe: "/usr/lib/systemd/boot/efi/linuxx64.efi.stub",
-        reason: "the sample OS's stub",
-        required: false,
-    },
-    Debian { package: "pesign", probe: "pesign", reason: "an independent Authenticode digest", required: false },
-    Debian { package: "gdisk", probe: "sgdisk", reason: "the sample OS's partition table", required: false },
-    Debian { package: "dosfstools", probe: "mkfs.vfat", reason: "its file system", required: false },
-    Debian { package: "mtools", probe: "mcopy", reason: "fills that file system", required: false },
+    row("curl", "curl", "a program of the sample image"),
+    row("busybox-static", "/usr/share/doc/busybox-static/copyright", "its other programs"),
+    row("umoci", "umoci", "makes the sample image"),
+    row("systemd-boot-efi", "/usr/lib/systemd/boot/efi/linuxx64.efi.stub", "the sample OS's stub"),
+    row("pesign", "pesign", "an independent Authenticode digest"),
+    row("gdisk", "sgdisk", "the sample OS's partition table"),
+    row("dosfstools", "mkfs.vfat", "its file system"),
+    row("mtools", "mcopy", "fills that file system"),
 ];
 
-/// The packages that only `cargo xtask chaos` needs.
 const CHAOS: &[Debian] = &[
-    Debian { package: "iproute2", probe: "ip", reason: "network namespaces and their bridge", required: false },
-    Debian { package: "nftables", probe: "nft", reason: "partitions and packet loss", required: false },
-    Debian { package: "vde-wirefilter", probe: "wirefilter", reason: "delays packets", required: false },
-    Debian { package: "vdeplug", probe: "vde_plug", reason: "connects wirefilter to the bridge", required: false },
-    Debian { package: "strace", probe: "strace", reason: "makes fsync fail", required: false },
-    Debian { package: "xfsprogs", probe: "xfs_io", reason: "cuts the power of a file system", required: false },
+    row("iproute2", "ip", "network namespaces and their bridge"),
+    row("nftables", "nft", "partitions and packet loss"),
+    row("vde-wirefilter", "wirefilter", "delays packets"),
+    row("vdeplug", "vde_plug", "connects wirefilter to the bridge"),
+    row("strace", "strace", "makes fsync fail"),
+    row("xfsprogs", "xfs_io", "cuts the power of a file system"),
 ];
+
+const DPKG: &[Debian] = &[row("dpkg-dev", "dpkg-shlibdeps", "builds Debian packages")];
 
 /// Installs all missing packages and tools, and reports them.
 pub(crate) fn run(shell: &Shell) -> anyhow::Result<()> {
-    debian(shell, DEBIAN.iter().chain(SAMPLES).chain(CHAOS))?;
-    tools::nextest(shell)?;
+    debian(shell, &[COMPILER, TPM], &[PYTHON, FAULTS, DEFAULT_TIER, NPM, SYSTEM_TIER, SAMPLES, DPKG, CHAOS])?;
+    for_tests(shell, true)?;
     tools::deny(shell)?;
-    promtool(shell);
     tools::mdbook(shell)?;
     crate::chain_kit::for_tests(shell)?;
     // Everything that is built later is fetched once, so that checks can run offline.
@@ -108,36 +94,48 @@ pub(crate) fn run(shell: &Shell) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Installs only the build's prerequisites.
+/// Installs the prerequisites of the main demo, whose programs link no library of the system.
 pub(crate) fn for_demo(shell: &Shell) -> anyhow::Result<()> {
-    debian(shell, DEBIAN.iter().filter(|row| row.required))
+    debian(shell, &[COMPILER], &[])
 }
 
-/// Installs what the sample inputs of `dstack build` are made of, or fails.
+/// Installs the prerequisites of a build with all features.
+pub(crate) fn for_build(shell: &Shell) -> anyhow::Result<()> {
+    debian(shell, &[COMPILER, TPM], &[])
+}
+
+/// Installs the prerequisites of the build and of the sample inputs of `dstack build`.
 pub(crate) fn for_samples(shell: &Shell) -> anyhow::Result<()> {
-    debian(shell, SAMPLES.iter())?;
-    SAMPLES.iter().find(|row| find_program(row.probe).is_none()).map_or(Ok(()), |row| bail!("{} is missing", row.package))
+    debian(shell, &[COMPILER, TPM, SAMPLES], &[])
 }
 
-/// Installs only the prerequisites of the build and the tests.
-pub(crate) fn for_tests(shell: &Shell) -> anyhow::Result<()> {
-    debian(shell, DEBIAN.iter().chain(SAMPLES))?;
-    promtool(shell);
-    if let Err(cause) = unpacked(shell, "docker-registry", &["docker-registry"], "a real registry, in a test") {
-        eprintln!("setup: docker-registry could not be had ({cause:#}); going on without");
+/// Installs the prerequisites of the build and of the default tier of tests, and with `with_system` those of the system tier.
+pub(crate) fn for_tests(shell: &Shell, with_system: bool) -> anyhow::Result<()> {
+    if with_system {
+        debian(shell, &[COMPILER, TPM], &[PYTHON, FAULTS, DEFAULT_TIER, NPM, SYSTEM_TIER, SAMPLES, DPKG])?;
+        promtool(shell);
+        if let Err(cause) = unpacked(shell, "docker-registry", &["docker-registry"], "a real registry, in a test") {
+            eprintln!("setup: docker-registry could not be had ({cause:#}); going on without");
+        }
+    } else {
+        debian(shell, &[COMPILER, TPM], &[PYTHON, FAULTS, DEFAULT_TIER])?;
     }
     tools::nextest(shell)
 }
 
-/// Installs only the prerequisites of the build and of its packages.
-pub(crate) fn for_packages(shell: &Shell) -> anyhow::Result<()> {
-    const DPKG: &[Debian] = &[Debian { package: "dpkg-dev", probe: "dpkg-shlibdeps", reason: "builds Debian packages", required: true }];
-    debian(shell, DEBIAN.iter().filter(|row| row.required).chain(DPKG))
+/// Installs the prerequisites of the build and of dstack's SDKs.
+pub(crate) fn for_conformance(shell: &Shell) -> anyhow::Result<()> {
+    debian(shell, &[COMPILER, TPM], &[PYTHON, NPM])
 }
 
-/// Installs only the prerequisites of the build and the harness.
+/// Installs the prerequisites of the build and of its packages.
+pub(crate) fn for_packages(shell: &Shell) -> anyhow::Result<()> {
+    debian(shell, &[COMPILER, TPM, DPKG], &[])
+}
+
+/// Installs the prerequisites of the build and of the chaos harness.
 pub(crate) fn for_chaos(shell: &Shell) -> anyhow::Result<()> {
-    debian(shell, DEBIAN.iter().filter(|row| row.required || ["e2fsprogs", "faketime"].contains(&row.package)).chain(CHAOS))
+    debian(shell, &[COMPILER, TPM], &[FAULTS, CHAOS])
 }
 
 /// Makes sure that promtool is on the path or among our tools. Without it one test is skipped, or fails in CI.
@@ -169,7 +167,7 @@ fn unpacked(shell: &Shell, program: &str, packages: &[&str], reason: &str) -> an
         shell.run(command)
     };
     if unpack().is_err() {
-        Apt::at_hand(shell)?.run(shell, &["update", "--quiet"])?;
+        Apt::at_hand(shell)?.update(shell);
         unpack()?;
     }
     fs::create_dir_all(target.parent().context("a file has a folder")?)?;
@@ -178,38 +176,44 @@ fn unpacked(shell: &Shell, program: &str, packages: &[&str], reason: &str) -> an
     Ok(target)
 }
 
-fn debian(shell: &Shell, wanted: impl Iterator<Item = &'static Debian>) -> anyhow::Result<()> {
-    let missing: Vec<&Debian> = wanted.filter(|row| find_program(row.probe).is_none()).collect();
-    if missing.is_empty() {
-        eprintln!("setup: all Debian packages are there");
+/// Installs what is missing of the tables. Without a package of `required` it fails; without another, single tests are skipped.
+fn debian(shell: &Shell, required: &[&'static [Debian]], optional: &[&'static [Debian]]) -> anyhow::Result<()> {
+    let wanted = missing(&[required, optional].concat());
+    if wanted.is_empty() {
         return Ok(());
     }
-    for row in &missing {
-        eprintln!("setup: {} is missing ({})", row.package, row.reason);
+    eprintln!("setup: these Debian packages are missing, and will be installed:");
+    for row in &wanted {
+        eprintln!("  {:<18} {}", row.package, row.reason);
     }
-    let apt = match Apt::at_hand(shell) {
-        Ok(apt) => apt,
-        Err(cause) if missing.iter().any(|row| row.required) => return Err(cause),
-        Err(cause) => {
-            eprintln!("setup: {cause:#}; going on without them");
-            return Ok(());
-        }
-    };
-    if let Err(cause) = apt.run(shell, &["update", "--quiet"]) {
-        eprintln!("setup: {cause:#}; trying with the lists that are there");
+
+    let outcome = Apt::at_hand(shell).and_then(|apt| {
+        apt.update(shell);
+        // apt-get installs nothing if it does not know one of the names, and releases differ in what they have.
+        let is_known = |package: &&str| shell.works(shell.command("apt-cache", &["show", package]));
+        let known: Vec<&str> = wanted.iter().map(|row| row.package).filter(is_known).collect();
+        apt.add(shell, &known)
+    });
+    if let Err(cause) = outcome {
+        eprintln!("setup: {cause:#}");
     }
-    // One by one: a package that this release lacks must not keep out the others.
-    for row in missing {
-        let install = ["install", "--quiet", "--yes", "--no-install-recommends", row.package];
-        let outcome = apt.run(shell, &install);
-        match (outcome, find_program(row.probe), row.required) {
-            (_, Some(_), _) => eprintln!("setup: {} installed", row.package),
-            (_, None, false) => eprintln!("setup: {} could not be installed; going on without ({})", row.package, row.reason),
-            (Err(cause), None, true) => return Err(cause.context(format!("{} is needed: {}", row.package, row.reason))),
-            (Ok(()), None, true) => bail!("{} was installed, but `{}` is not there", row.package, row.probe),
-        }
+
+    if let Some(row) = missing(required).first() {
+        bail!("{} could not be installed, and is needed: {}", row.package, row.reason);
+    }
+    for row in missing(optional) {
+        eprintln!("setup: {} could not be installed; going on without ({})", row.package, row.reason);
     }
     Ok(())
+}
+
+/// The rows whose probe fails, each package once.
+fn missing(tables: &[&'static [Debian]]) -> Vec<&'static Debian> {
+    let mut rows: Vec<&Debian> = tables.iter().copied().flatten().collect();
+    rows.retain(|row| find_program(row.probe).is_none() && !(row.probe.starts_with('/') && Path::new(row.probe).exists()));
+    rows.sort_by_key(|row| row.package);
+    rows.dedup_by_key(|row| row.package);
+    rows
 }
 
 /// Runner of apt-get, as root or through sudo.
@@ -218,7 +222,7 @@ pub(crate) struct Apt {
 }
 
 impl Apt {
-    /// Installs what of `packages` is missing, reading the lists anew only then.
+    /// Installs what of `packages` is missing.
     pub(crate) fn install(&self, shell: &Shell, packages: &[&str]) -> anyhow::Result<()> {
         let is_there = |package: &str| {
             let status = shell.read(shell.command("dpkg-query", &["-W", "-f=${db:Status-Abbrev}", package]));
@@ -229,10 +233,23 @@ impl Apt {
             return Ok(());
         }
         eprintln!("setup: installing {}", missing.join(" "));
-        self.run(shell, &["update", "--quiet"])?;
-        let mut words = vec!["-o", "DPkg::Lock::Timeout=600", "install", "--quiet", "--yes", "--no-install-recommends"];
-        words.extend(missing);
-        self.run(shell, &words)
+        self.update(shell);
+        self.add(shell, &missing)
+    }
+
+    /// Reads the lists of packages anew, once in a run.
+    fn update(&self, shell: &Shell) {
+        static UPDATE: Once = Once::new();
+        UPDATE.call_once(|| {
+            if let Err(cause) = self.run(shell, &["update", "--quiet"]) {
+                eprintln!("setup: {cause:#}; trying with the lists that are there");
+            }
+        });
+    }
+
+    fn add(&self, shell: &Shell, packages: &[&str]) -> anyhow::Result<()> {
+        let install = ["-o", "DPkg::Lock::Timeout=600", "install", "--quiet", "--yes", "--no-install-recommends"];
+        self.run(shell, &[&install, packages].concat())
     }
 
     pub(crate) fn at_hand(shell: &Shell) -> anyhow::Result<Self> {

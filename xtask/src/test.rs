@@ -1,123 +1,125 @@
-//! `cargo xtask test`: nextest, documentation tests, conformance and the stories of the simulator.
+//! `cargo xtask test`: the two tiers of tests.
 //!
-//! The programs that tests start are built first. Never: retries a failure.
+//! The default tier needs only our programs and a few packages. The system tier boots or installs something. A test belongs to it by
+//! standing in a module or a binary named `system` (`.config/nextest.toml`).
+//!
+//! Never: retries a failure, or leaves a test out because time is up. Source: ADR 0061.
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::process::Command;
+use std::time::Instant;
 
 use anyhow::Context as _;
 
 use crate::shell::{Shell, seconds};
-use crate::{chain_kit, conformance, doctests, package, setup, sim, tee};
+use crate::{build, chain_kit, conformance, doctests, last_release, package, setup, sim, slowest, tee, variants, workspace};
 
-/// Runs the tests and returns summary lines with the duration of each part.
-pub(crate) fn run(shell: &Shell, packages: &[String], filters: &[String]) -> anyhow::Result<Vec<String>> {
-    setup::for_tests(shell)?;
-    // The kit first: its programs have names of others, which are built after it.
-    let with_enclave = packages.is_empty() || packages.iter().any(|package| package == TESTKIT);
-    let kit = if with_enclave { tee::kit(shell, false)? } else { None };
-    let programs = programs(shell, packages.is_empty() || packages.iter().any(|package| package == NODE))?;
-    let mut scope = Vec::new();
-    for package in packages {
-        scope.extend(["--package", package.as_str()]);
-    }
-    if packages.is_empty() {
-        scope.push("--workspace");
-    }
+/// The variable that passes the number of threads to nextest. An argument overrides it.
+const THREADS_VARIABLE: &str = "NEXTEST_TEST_THREADS";
+/// The variable that names the folder in which emulated TEEs share the digests of executables.
+const DIGESTS_VARIABLE: &str = "DSTACK_EMULATOR_DIGESTS";
+/// The crate by which tests start our programs.
+const PROCESSES: &str = "dstack-processes";
 
-    let mut nextest = shell.cargo(&["nextest", "run", "--locked"]);
-    nextest.args(&scope).args(filters);
-    nextest.envs(variables(shell, kit)?);
-    // Packaging takes a while, so a run of single tests leaves it out.
-    if with_enclave && filters.is_empty() {
-        nextest.envs(package::kit::variables(shell, packages.is_empty())?);
-    }
-    nextest.envs(chain_kit::for_tests(shell)?.map(|kit| (chain_kit::VARIABLE, kit)));
-    nextest.env(THREADS_VARIABLE, threads().to_string());
-    let digests = shell.root().join(shell.target()).join("digests");
-    let _ = fs::remove_dir_all(&digests);
-    fs::create_dir_all(&digests).with_context(|| format!("cannot make {}", digests.display()))?;
-    nextest.env(DIGESTS_VARIABLE, digests);
-    let units = shell.run(nextest)?;
-
-    let mut lines = vec![format!("programs of the tests: built, {}", seconds(programs)), format!("tests: passed, {}", seconds(units))];
-    if filters.is_empty() && packages.is_empty() {
-        lines.push(match doctests::first(shell.root())? {
-            None => "documentation tests: there are none".to_owned(),
-            Some(first) => {
-                let mut doctests = shell.cargo(&["test", "--locked", "--doc"]);
-                doctests.args(&scope);
-                format!("documentation tests (the first may be in {}): passed, {}", first.display(), seconds(shell.run(doctests)?))
-            }
-        });
-        lines.push(conformance::within_tests(shell)?);
-        lines.push(format!("stories of the simulator: passed, {}", seconds(sim::run(shell, &["--stories"])?)));
-        lines.push(format!("simulated soak, and the cost of a release: passed, {}", seconds(sim::run(shell, &["1", "--story", "soak"])?)));
-        lines.push(format!("slice of the kill table: passed, {}", seconds(sim::run(shell, &["--kill-table", "--slice"])?)));
-    }
-    for line in &lines {
-        eprintln!("{line}");
+/// Runs the default tier, and with `with_system` the system tier too. Returns summary lines with the duration of each part.
+pub(crate) fn all(shell: &Shell, with_system: bool) -> anyhow::Result<Vec<String>> {
+    setup::for_tests(shell, with_system)?;
+    let mut lines = default_tier(shell)?;
+    if with_system {
+        lines.extend(system_tier(shell)?);
     }
     Ok(lines)
 }
 
-/// Runs tests of devices against something real, and prepares what they need.
-pub(crate) fn devices(shell: &Shell) -> anyhow::Result<Duration> {
-    setup::for_tests(shell)?;
-    let kit = tee::kit(shell, true)?;
-    programs(shell, true)?;
-    let mut nextest = shell.cargo(&["nextest", "run", "--locked", "--workspace", "-E", tee::TESTS]);
-    nextest.envs(variables(shell, kit)?);
-    shell.run(nextest)
-}
-
-/// The variables that name the kit and the parts of a node image. Both need Debian's kernel, so there are both or none.
-fn variables(shell: &Shell, kit: Option<PathBuf>) -> anyhow::Result<Vec<(&'static str, PathBuf)>> {
-    let Some(kit) = kit else { return Ok(Vec::new()) };
-    let parts = tee::node_parts::make(shell, &shell.target().join("debug/dstack-kms"))?;
-    Ok(vec![(tee::KIT_VARIABLE, kit), (tee::node_parts::VARIABLE, parts)])
-}
-
-/// Runs only the test of the installed packages, and prepares what it needs.
-pub(crate) fn installed(shell: &Shell) -> anyhow::Result<Duration> {
-    setup::for_tests(shell)?;
-    programs(shell, false)?;
-    let mut nextest = shell.cargo(&["nextest", "run", "--locked", "--workspace", "--no-capture", "-E", "binary(installed)"]);
-    nextest.envs(package::kit::variables(shell, false)?);
-    shell.run(nextest)
-}
-
-/// Builds what tests start as processes. The node that exports dealers' constants to the memory search, and lies on command, is built
-/// first and moved aside, so that the folder of the others never keeps it.
-pub(crate) fn programs(shell: &Shell, with_rogue: bool) -> anyhow::Result<Duration> {
-    let mut elapsed = Duration::ZERO;
-    if with_rogue {
-        elapsed += crate::last_release::build(shell)?;
-        let feature = format!("{NODE}/insecure-rogue");
-        // The whole workspace, so that crates of others have the features that they have in the next build, and are compiled once.
-        let build = ["build", "--locked", "--workspace", "--bin", "dstack-kms", "--features", &feature];
-        elapsed += shell.run(shell.cargo(&build))?;
-        let aside = shell.target().join("insecure-test");
-        fs::create_dir_all(&aside).with_context(|| format!("cannot make {}", aside.display()))?;
-        let (from, to) = (shell.target().join("debug/dstack-kms"), aside.join("dstack-kms"));
-        // A name of its own first: a running program's file cannot be written over.
-        let fresh = aside.join("dstack-kms.new");
-        fs::copy(&from, &fresh).and_then(|_| fs::rename(&fresh, &to)).with_context(|| format!("cannot copy {}", from.display()))?;
+/// Runs the tests of `packages`, or of all, that nextest selects by `filters`.
+pub(crate) fn selected(shell: &Shell, with_system: bool, packages: &[String], filters: &[String]) -> anyhow::Result<()> {
+    setup::for_tests(shell, with_system)?;
+    let mut nextest = nextest(shell)?;
+    if with_system {
+        nextest.arg("--ignore-default-filter").envs(prepare_system(shell)?);
     }
-    elapsed += shell.run(shell.cargo(&["build", "--locked", "--workspace", "--bins", "--tests"]))?;
-    Ok(elapsed)
+    if packages.is_empty() || start_programs(shell, packages)? {
+        // With `--package`, cargo would build the programs again with other features, and replace those that the tests start.
+        build::programs(shell)?;
+        nextest.arg("--workspace").args(packages.iter().flat_map(|name| ["--filterset".to_owned(), format!("package(={name})")]));
+    } else {
+        nextest.args(packages.iter().flat_map(|name| ["--package", name]));
+    }
+    nextest.args(filters);
+    shell.run(nextest).map(drop)
 }
 
-/// Tests at once: one more than cores, for most tests of clusters wait for others or for time to pass (`.config/nextest.toml`).
-fn threads() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from).saturating_add(1)
+/// It runs without the variables of the system tier, so in CI a test that stands in the wrong tier fails.
+fn default_tier(shell: &Shell) -> anyhow::Result<Vec<String>> {
+    let mut lines = vec![format!("programs and tests: built, {}", seconds(build::tests(shell)?))];
+    lines.push(run_profile(shell, nextest(shell)?, "default")?);
+    lines.push(match doctests::first(shell.root())? {
+        None => "documentation tests: there are none".to_owned(),
+        Some(first) => {
+            let elapsed = shell.run(shell.cargo(&["test", "--locked", "--doc", "--workspace"]))?;
+            format!("documentation tests (the first may be in {}): passed, {}", first.display(), seconds(elapsed))
+        }
+    });
+    lines.push(conformance::python(shell)?);
+    lines.extend(sim::scenarios(shell)?);
+    Ok(lines)
 }
 
-/// The variable that passes the number of threads to nextest. An argument overrides it.
-const THREADS_VARIABLE: &str = "NEXTEST_TEST_THREADS";
-/// The variable that names the folder in which software TEEs share the digests of executables.
-const DIGESTS_VARIABLE: &str = "DSTACK_EMULATOR_DIGESTS";
-/// The package of the test with the enclave.
-const TESTKIT: &str = "dstack-testkit";
-const NODE: &str = "dstack-node";
+fn system_tier(shell: &Shell) -> anyhow::Result<Vec<String>> {
+    let begun = Instant::now();
+    let mut nextest = nextest(shell)?;
+    nextest.envs(prepare_system(shell)?);
+    let mut lines = vec![format!("images, packages and variants of the programs: built, {}", seconds(begun.elapsed()))];
+    lines.push(run_profile(shell, nextest, "system")?);
+    lines.push(conformance::other_languages(shell)?);
+    Ok(lines)
+}
+
+/// Builds what the system tier boots, installs or runs beside our programs. Returns the variables that name it to the tests.
+fn prepare_system(shell: &Shell) -> anyhow::Result<Vec<(&'static str, PathBuf)>> {
+    // These take the paths of the ordinary programs while they are built, so those come last.
+    let kit = tee::kit(shell)?;
+    last_release::build(shell)?;
+    build::rogue(shell)?;
+    let node_variants = variants::for_tests(shell)?;
+    build::programs(shell)?;
+
+    let mut variables = package::kit::variables(shell, true)?;
+    variables.push((variants::VARIABLE, node_variants));
+    variables.extend(chain_kit::for_tests(shell)?.map(|kit| (chain_kit::VARIABLE, kit)));
+    // The kit and the parts of a node image both need Debian's kernel, so there are both or none.
+    if let Some(kit) = kit {
+        let parts = tee::node_parts::make(shell, &shell.target().join("debug/dstack-kms"))?;
+        variables.extend([(tee::KIT_VARIABLE, kit), (tee::node_parts::VARIABLE, parts)]);
+    }
+    Ok(variables)
+}
+
+/// Runs all tests of a profile of nextest, prints the slowest, and returns a summary line.
+fn run_profile(shell: &Shell, mut nextest: Command, profile: &str) -> anyhow::Result<String> {
+    nextest.args(["--workspace", "--profile", profile]);
+    let elapsed = shell.run(nextest)?;
+    slowest::print(shell, profile)?;
+    Ok(format!("{profile} tier of nextest: passed, {}", seconds(elapsed)))
+}
+
+/// The command `cargo nextest run`, with an empty folder for digests.
+pub(crate) fn nextest(shell: &Shell) -> anyhow::Result<Command> {
+    let digests = shell.target().join("digests");
+    let _may_be_absent = fs::remove_dir_all(&digests);
+    fs::create_dir_all(&digests).with_context(|| format!("cannot make {}", digests.display()))?;
+
+    // One test more than there are cores, because a test of processes spends part of its time waiting for them.
+    let threads = std::thread::available_parallelism().map_or(1, usize::from).saturating_add(1);
+    let mut nextest = shell.cargo(&["nextest", "run", "--locked"]);
+    nextest.env(THREADS_VARIABLE, threads.to_string()).env(DIGESTS_VARIABLE, digests);
+    Ok(nextest)
+}
+
+/// Whether the tests of one of `names` start programs of other packages.
+fn start_programs(shell: &Shell, names: &[String]) -> anyhow::Result<bool> {
+    let mut packages = workspace::packages(shell.root())?;
+    packages.retain(|package| names.contains(&package.name));
+    Ok(packages.iter().any(|package| package.uses.contains(PROCESSES) || package.tests_use.contains(PROCESSES)))
+}

@@ -15,6 +15,8 @@ pub(crate) struct Package {
     pub(crate) folder: PathBuf,
     /// Dependencies and build dependencies of all targets, without dev-dependencies.
     pub(crate) uses: BTreeSet<String>,
+    /// Its dev-dependencies.
+    pub(crate) tests_use: BTreeSet<String>,
 }
 
 /// Reads every member of the workspace at `root`.
@@ -40,7 +42,8 @@ fn package(root: &Path, folder: &Path) -> anyhow::Result<Package> {
     for target in targets.filter_map(Value::as_table) {
         collect(target, &mut uses);
     }
-    Ok(Package { name, folder: folder.to_owned(), uses })
+    let tests_use = dependencies(&manifest, "dev-dependencies").collect();
+    Ok(Package { name, folder: folder.to_owned(), uses, tests_use })
 }
 
 fn collect(table: &Table, uses: &mut BTreeSet<String>) {

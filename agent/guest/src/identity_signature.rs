@@ -50,7 +50,8 @@ pub async fn fetch(guest: Arc<Guest>, shutdown: CancellationToken) {
                 tracing::info!("app key signed by the cluster's identity");
                 return;
             }
-            Err(error) if error.refusal().is_some_and(|refusal| refusal.code == RefusalCode::RootNotPlanned) => {
+            // A refusal that no second node confirms is retryable, so one Byzantine node cannot end the attempts.
+            Err(error) if !error.retryable() && error.refusal().is_some_and(|refusal| refusal.code == RefusalCode::RootNotPlanned) => {
                 return tracing::info!("the cluster has no identity key, so the app key stays unsigned");
             }
             Err(error) => {

@@ -280,6 +280,10 @@ impl Deployment {
             [dstack]
             listen = "0.0.0.0:8000"
         };
+        // A node of a cluster without a root CA refuses to start with a listener for dstack's guests.
+        if self.ca_algorithm == "none" {
+            config.remove("dstack");
+        }
         merge(&mut config, self.config.clone());
         config.to_string()
     }
@@ -350,6 +354,12 @@ node = [
             assert!(error.starts_with(sentence), "{error}");
         }
         assert_eq!(Deployment::parse(GOOD, None).unwrap_err().to_string(), "node a: has no cloud");
+    }
+
+    #[test]
+    fn only_a_cluster_with_a_root_ca_listens_for_guests_of_dstack() {
+        let listens = |text: &str| parse(text).unwrap().node_config(Cloud::Gcp, Vec::new()).contains("[dstack]");
+        assert_eq!([GOOD, &GOOD.replace("\"p256\"", "\"none\"")].map(listens), [true, false]);
     }
 
     #[test]

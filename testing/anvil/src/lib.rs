@@ -34,8 +34,8 @@ type Result<T> = std::result::Result<T, ClusterError>;
 pub fn kit() -> Option<PathBuf> {
     let kit = std::env::var_os(KIT_VARIABLE).map(PathBuf::from);
     if kit.is_none() {
-        assert!(std::env::var_os("CI").is_none(), "{KIT_VARIABLE} is not set; `cargo xtask test` prepares it");
-        eprintln!("SKIPPED: {KIT_VARIABLE} is not set; `cargo xtask test` prepares it");
+        assert!(std::env::var_os("CI").is_none(), "{KIT_VARIABLE} is not set; `cargo xtask test --system` prepares it");
+        eprintln!("SKIPPED: {KIT_VARIABLE} is not set; `cargo xtask test --system` prepares it");
     }
     kit
 }

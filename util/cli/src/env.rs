@@ -266,6 +266,7 @@ async fn signed_row<T>(
 
 /// Public key of the cluster's identity in `generation`, from the pin or else from the attestations of `t` nodes.
 async fn identity(nodes: &Nodes, pin: Option<&Path>, generation: Generation) -> Result<Vec<u8>, Failure> {
+    nodes.folder.genesis.require_root(RootTag::Id).map_err(|refusal| Failure::refused("the genesis document", &refusal))?;
     let Some(path) = pin else { return root_key(nodes, generation, RootTag::Id).await };
     let pin: Value = serde_json::from_slice(&files::read(path, PIN_BYTES_MAX)?).unwrap_or_default();
     let text = |name: &str| pin.get(name).and_then(Value::as_str);

@@ -22,15 +22,12 @@ use crate::shell::{Shell, is_ci};
 
 /// Names the kit's folder to tests.
 pub(crate) const KIT_VARIABLE: &str = "DSTACK_ENCLAVE_KIT";
-/// Tests of devices against something real, as nextest names them: FUSE, swtpm, QEMU.
-pub(crate) const TESTS: &str =
-    "binary(fuse_tdx) | binary(swtpm) | binary(enclave) | binary(clouds) | binary(data_disk) | binary(setup_devices)";
 
 /// Returns the kit's folder, or `None` if it is unavailable. The enclave test is then skipped, which CI does not accept.
-pub(crate) fn kit(shell: &Shell, is_wanted: bool) -> anyhow::Result<Option<PathBuf>> {
+pub(crate) fn kit(shell: &Shell) -> anyhow::Result<Option<PathBuf>> {
     match make(shell, true) {
         Ok(kit) => Ok(Some(kit)),
-        Err(cause) if is_wanted || is_ci() => Err(cause.context("no enclave for the tests")),
+        Err(cause) if is_ci() => Err(cause.context("no enclave for the tests")),
         Err(cause) => {
             eprintln!("tee: no enclave for the tests ({cause:#}); its test will be SKIPPED");
             Ok(None)
@@ -40,11 +37,10 @@ pub(crate) fn kit(shell: &Shell, is_wanted: bool) -> anyhow::Result<Option<PathB
 
 /// Builds the kit and the programs, and prints the variable that names the kit.
 pub(crate) fn print_kit(shell: &Shell) -> anyhow::Result<()> {
-    setup::for_demo(shell)?;
     setup::for_samples(shell)?;
     let kit = make(shell, true)?;
     // Building the kit has removed the programs of the same names.
-    shell.run(shell.cargo(&["build", "--locked", "--workspace", "--bin", "dstack-util", "--bin", "dstack-agent"]))?;
+    crate::build::programs(shell)?;
     println!("export {KIT_VARIABLE}={}", kit.display());
     Ok(())
 }

@@ -25,7 +25,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("tee", &["attest"]),
     ("http", &[]),
     ("collateral", &["attest", "http"]),
-    ("authority", &["attest", "http", "onchain", "runtime"]),
+    ("authority", &["attest", "http"]),
+    ("chain", &["authority", "http", "onchain", "runtime"]),
     ("traces", &["http", "ratls", "runtime"]),
     ("onchain", &[]),
     ("runtime", &["attest"]),
@@ -33,20 +34,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("raft", &["ledger", "runtime", "storage", "ratls"]),
     (
         "actors",
-        &[
-            "attest",
-            "authority",
-            "policy",
-            "threshold",
-            "audit",
-            "certificates",
-            "release",
-            "ledger",
-            "runtime",
-            "storage",
-            "ratls",
-            "onchain",
-        ],
+        &["attest", "authority", "policy", "threshold", "audit", "certificates", "release", "ledger", "runtime", "storage", "ratls"],
     ),
     ("member", &["policy", "threshold", "audit", "ledger", "runtime", "storage", "raft", "actors"]),
     ("client", &["attest", "policy", "threshold", "audit", "certificates", "prpc", "ratls"]),
@@ -65,7 +53,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "tee",
             "collateral",
             "authority",
-            "onchain",
+            "chain",
             "runtime",
             "ledger",
             "raft",
@@ -98,6 +86,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "deploy",
             "http",
             "authority",
+            "chain",
             "onchain",
         ],
     ),
@@ -119,6 +108,10 @@ const PROOF: &[&str] = &[
     "dstack-testkit",
     "dstack-fixtures",
     "dstack-anvil",
+    "dstack-test-keys",
+    "dstack-test-ledger",
+    "dstack-scripted",
+    "dstack-traffic",
     "dstack-test-cluster",
     "dstack-enclave-init",
     "dstack-storage-torment",
@@ -202,7 +195,7 @@ mod tests {
 
     fn package(name: &str, uses: &[&str]) -> Package {
         let uses = uses.iter().map(ToString::to_string).collect();
-        Package { name: name.into(), folder: "x".into(), uses }
+        Package { name: name.into(), folder: "x".into(), uses, tests_use: [].into() }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! The test interrupts and resumes the format of a real LUKS2 disk, enlarges it, opens it again after a power cycle, checks that
 //! another instance cannot, and then uses it as an ephemeral disk.
 //!
-//! It needs the kit that `cargo xtask test` builds. Without the kit it is skipped, except in CI, where it fails.
+//! It needs the kit that `cargo xtask test --system` builds. Without the kit it is skipped, except in CI, where it fails.
 
 use std::fs;
 use std::path::PathBuf;
@@ -106,8 +106,8 @@ fn shell(script: &str) -> Vec<String> {
 #[test]
 fn a_disk_is_made_once_opened_again_and_kept_from_others() {
     let Some(kit) = Kit::find().unwrap() else {
-        assert!(std::env::var_os("CI").is_none(), "CI runs the machine: `cargo xtask test` prepares it");
-        eprintln!("SKIPPED: no kit; `cargo xtask test` builds one");
+        assert!(std::env::var_os("CI").is_none(), "CI runs the machine: `cargo xtask test --system` prepares it");
+        eprintln!("SKIPPED: no kit; `cargo xtask test --system` builds one");
         return;
     };
     let setting = Setting::new(kit);

@@ -1,6 +1,6 @@
 //! Key release over vsock to an enclave under QEMU, from a cluster of processes.
 //!
-//! The test needs the kit that `cargo xtask test` builds. Without the kit it is skipped, except in CI, where it fails.
+//! The test needs the kit that `cargo xtask test --system` builds. Without the kit it is skipped, except in CI, where it fails.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -115,8 +115,8 @@ impl Setting {
 #[test]
 fn an_enclave_gets_its_keys_and_a_changed_one_does_not() {
     let Some(kit) = Kit::find().unwrap() else {
-        assert!(std::env::var_os("CI").is_none(), "CI runs the enclave: `cargo xtask test` prepares it");
-        eprintln!("SKIPPED: no enclave kit; `cargo xtask test` builds one");
+        assert!(std::env::var_os("CI").is_none(), "CI runs the enclave: `cargo xtask test --system` prepares it");
+        eprintln!("SKIPPED: no enclave kit; `cargo xtask test --system` builds one");
         return;
     };
     let setting = Setting::new(kit);

@@ -13,8 +13,8 @@ const INSTALLED_WITHIN: Duration = Duration::from_secs(60);
 #[test]
 fn the_installed_packages_run_a_cluster_under_systemd() {
     let (Some(root), Some(packages)) = (std::env::var_os("DSTACK_DEBIAN_ROOT"), std::env::var_os("DSTACK_PACKAGES")) else {
-        assert!(std::env::var_os("CI").is_none(), "CI installs the packages: `cargo xtask test` prepares them");
-        eprintln!("SKIPPED: no packages and no Debian root; `cargo xtask test` makes them when it runs as root");
+        assert!(std::env::var_os("CI").is_none(), "CI installs the packages: `cargo xtask test --system` prepares them");
+        eprintln!("SKIPPED: no packages and no Debian root; `cargo xtask test --system` makes them when it runs as root");
         return;
     };
     let dir = tempfile::tempdir().unwrap();

@@ -50,6 +50,15 @@ async fn tcp(address: SocketAddr) -> TcpStream {
     TcpStream::connect(address).await.unwrap()
 }
 
+/// The other tests show that each timeout is kept. This one holds the values that a node ships with.
+#[test]
+fn by_default_a_stalled_handshake_ends_within_twelve_seconds() {
+    let Limits { greeting_timeout, handshake_timeout, hello_timeout, .. } = Limits::default();
+    for timeout in [greeting_timeout, handshake_timeout, hello_timeout] {
+        assert!(timeout <= Duration::from_secs(12), "{timeout:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn silence_before_and_within_the_client_hello() {
     let world = World::new();

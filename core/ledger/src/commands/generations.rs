@@ -53,7 +53,8 @@ pub fn is_backed_up(state: &State) -> bool {
 /// Checks a proposed action on generations against the state. A pending one is checked again after each entry of the operators.
 ///
 /// # Errors
-/// [`RefusalCode::BuildsMixed`] before format 2; [`RefusalCode::GenerationOrder`] names the step that is missing.
+/// [`RefusalCode::BuildsMixed`] before format 2; [`RefusalCode::GenerationOrder`] names the step that is missing;
+/// [`RefusalCode::RootNotPlanned`] for new roots in a cluster without a root CA.
 pub fn check(state: &State, action: &Action) -> Result<(), Refusal> {
     if !matches!(action.kind, ActionKind::NewGeneration | ActionKind::MoveApps | ActionKind::DestroyGeneration) {
         return Ok(());
@@ -78,6 +79,9 @@ pub fn check(state: &State, action: &Action) -> Result<(), Refusal> {
     };
     match (action.kind, &action.object) {
         (ActionKind::NewGeneration, Object::Generation(generation)) => {
+            // Guests learn of new roots from a statement that the old root CA signs. Without one, no guest would move its disk to the
+            // new keys, and the destruction of the old roots would lose every disk.
+            state.genesis.require_root(RootTag::Ca)?;
             require(
                 oldest == newest,
                 "one generation with shares",

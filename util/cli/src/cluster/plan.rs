@@ -52,7 +52,8 @@ pub(crate) const CA_CHOICE: &str = r#"ca_algorithm is the key type of the root C
   "ed25519"  Serves operators' policies and `bootAuth/app`, but no launch tickets. Browsers refuse such a root.
              It rests on FROST (RFC 9591), by a library of which an earlier version was audited. It needs no pairwise setup.
   "none"     The cluster derives keys and signs nothing. It has no root CA and no identity key, and uses neither library.
-             It serves operators' policies in client mode, but neither dstack's protocol nor an authority."#;
+             It serves operators' policies in client mode. It cannot serve dstack's protocol or an authority, seal environments,
+             or replace its roots."#;
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {

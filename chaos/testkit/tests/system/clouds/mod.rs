@@ -14,6 +14,13 @@ use std::process::Command;
 use dstack_processes::process;
 use dstack_qemu::Kit;
 
+#[test]
+fn the_demo_builds_for_both_clouds() {
+    let Some(kit) = kit().and(std::env::var_os("DSTACK_ENCLAVE_KIT")) else { return };
+    let told = process::run(Command::new(env!("CARGO_BIN_EXE_dstack-testkit")).args(["clouds", "--kit"]).arg(kit)).unwrap();
+    assert!(told.contains("enclave image "), "{told}");
+}
+
 /// Runs a script of `sh -eu` in `dir`, and returns its output.
 fn sh(dir: &Path, script: &str) -> String {
     // `cargo xtask test --system` unpacks some programs there.

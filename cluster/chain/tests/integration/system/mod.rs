@@ -58,6 +58,12 @@ impl World {
         Some(w)
     }
 
+    /// Replaces the node's side by one that remembers nothing of its providers.
+    fn restart(&mut self, witnesses: Option<Witnesses>) {
+        self.chain = Arc::new(chain(&self.relays).with_witnesses(witnesses));
+        self.authority = authority_on(Arc::clone(&self.chain));
+    }
+
     fn register_root(&self) {
         if self.has_epochs {
             self.anvil.rpc.send(self.contracts.kms, "registerRootEpoch(bytes,bytes,string)", &["01", &"02".repeat(33), ""]).unwrap();
@@ -120,11 +126,7 @@ impl World {
 }
 
 fn authority(relays: &[Relay]) -> Authority {
-    authority_with(relays, None)
-}
-
-fn authority_with(relays: &[Relay], witnesses: Option<Witnesses>) -> Authority {
-    authority_on(Arc::new(chain(relays).with_witnesses(witnesses)))
+    authority_on(Arc::new(chain(relays)))
 }
 
 fn authority_on(chain: Arc<Chain>) -> Authority {
@@ -202,7 +204,7 @@ fn one_provider_that_lies_is_outvoted_and_named() {
         (block, "/result/number", json!("0xffffffffffffffff"), "contradicted"),
         ("eth_chainId", "/result", json!("0x1"), "serves chain 1, and not 31337"),
     ] {
-        w.authority = authority(&w.relays);
+        w.restart(None);
         w.relays[0].falsify(method, place, value);
         assert_eq!(w.view().as_ref(), Ok(&truth));
         w.says("Compose hash not allowed");

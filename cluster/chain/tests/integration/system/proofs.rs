@@ -20,7 +20,7 @@ use proptest::sample::select;
 use proptest::test_runner::{Config, TestRunner};
 use serde_json::json;
 
-use super::{COMPOSE, NOW, World, authority, authority_with};
+use super::{COMPOSE, NOW, World, authority};
 
 impl World {
     /// Anvil without a relay, as the only provider.
@@ -135,7 +135,7 @@ fn ten_thousand_random_questions_have_anvils_answers() {
         w.anvil.rpc.send(kms, "registerApp(address)", &[&key.to_string()]).unwrap();
         let round = (prop::collection::vec(change(), 1..4), prop::collection::vec((request(apps), 0..8u8), 100));
         // Each round goes on from the state of the last, so it cannot be shrunk. A failure prints its call.
-        let mut runner = TestRunner::new(Config { cases: 25, max_shrink_iters: 0, failure_persistence: None, ..Config::default() });
+        let mut runner = TestRunner::new(Config { cases: 25, max_shrink_iters: 0, source_file: Some(file!()), ..Config::default() });
         let result = runner.run(&round, |(changes, requests)| {
             changes.into_iter().for_each(|change| apply(&w, change));
             let block = panel.head().unwrap();
@@ -235,7 +235,7 @@ fn providers_that_all_lie_about_the_state_allow_nothing() {
     let allowed_at = format!("0x{}", hex::encode(w.view().unwrap().view.head.hash));
     w.list(w.contracts.app, "removeComposeHash", COMPOSE);
     let refuses = |w: &mut World| {
-        w.authority = authority(&w.relays);
+        w.restart(None);
         w.says("contradicted the state root, and gave no proof of");
         assert!(w.chain.providers().iter().all(|provider| provider.standing().deviations > 0));
     };
@@ -259,7 +259,7 @@ fn providers_that_all_lie_about_the_state_allow_nothing() {
         ("eth_createAccessList", "/result/accessList", junk),
         ("eth_createAccessList", "", json!({"error": {"message": "no such method"}})),
     ] {
-        w.authority = authority(&w.relays);
+        w.restart(None);
         w.relays.iter().for_each(|relay| relay.falsify(method, place, value.clone()));
         w.says("Compose hash not allowed");
     }
@@ -353,7 +353,7 @@ fn kept(data: &std::path::Path) -> Vec<(usize, Vec<Approval>)> {
 fn each_approval_is_kept_and_a_busy_app_evicts_only_its_own() {
     let Some(mut w) = World::allowing("0.5") else { return };
     let data = tempfile::tempdir().unwrap();
-    let restart = |w: &mut World, room| w.authority = authority_with(&w.relays, Some(Witnesses::open(data.path(), room)));
+    let restart = |w: &mut World, room| w.restart(Some(Witnesses::open(data.path(), room)));
     restart(&mut w, 1 << 20);
     w.says("yes");
     let [(one_bytes, _)] = kept(data.path()).try_into().unwrap();

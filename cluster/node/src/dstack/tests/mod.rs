@@ -16,7 +16,7 @@ use dstack_protocol::{AppId, UnixMillis};
 use serde_json::{Value, json};
 
 use dstack_test_cluster::cluster::{APP, Cluster};
-use dstack_test_cluster::{run, until};
+use dstack_test_cluster::{run_in_real_time, until};
 use world::{ENVPUB, Guest, SEALED_ENVPUB, World, parsed};
 
 const GENERATION: dstack_protocol::Generation = dstack_protocol::Generation(0);
@@ -35,7 +35,7 @@ fn error(answer: &(u16, Value)) -> (u16, &str) {
 
 #[test]
 fn every_node_answers_the_same() {
-    run(async {
+    run_in_real_time(async {
         let w = World::new().await;
         let guest = Guest::new(&w, "guest");
         let certificate = guest.under_temp_ca(&w);
@@ -99,7 +99,7 @@ fn every_node_answers_the_same() {
 
 #[test]
 fn epoch_0_is_served_and_any_other_is_refused_before_a_release() {
-    run(async {
+    run_in_real_time(async {
         let w = World::new().await;
         let certificate = Guest::new(&w, "guest").under_temp_ca(&w);
         let ask = async |body: Value| w.post(1, "GetAppKey", &body, &strs(&certificate)).await;
@@ -121,7 +121,7 @@ fn epoch_0_is_served_and_any_other_is_refused_before_a_release() {
 fn a_release_exposes_a_false_published_env_key() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let _logging = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).finish());
-    run(async {
+    run_in_real_time(async {
         // The published keys of the fixture are arbitrary.
         let w = World::new().await;
         let certificate = Guest::new(&w, "guest").under_temp_ca(&w);
@@ -132,7 +132,7 @@ fn a_release_exposes_a_false_published_env_key() {
 
 #[test]
 fn a_false_claim_to_an_apps_key_keeps_no_guest_from_its_disk() {
-    run(async {
+    run_in_real_time(async {
         let w = World::new().await;
         let certificate = Guest::new(&w, "guest").under_temp_ca(&w);
         let keys = async || w.post(1, "GetAppKey", &json!({}), &strs(&certificate)).await;
@@ -153,7 +153,7 @@ fn a_false_claim_to_an_apps_key_keeps_no_guest_from_its_disk() {
 
 #[test]
 fn a_self_signed_certificate_and_the_legacy_pair_are_as_good() {
-    run(async {
+    run_in_real_time(async {
         let w = World::new().await;
         let guest = Guest::new(&w, "guest");
         let (_, keys) = w.post(1, "GetAppKey", &json!({}), &strs(&guest.under_temp_ca(&w))).await;
@@ -168,14 +168,14 @@ fn a_self_signed_certificate_and_the_legacy_pair_are_as_good() {
 
 #[test]
 fn the_death_of_a_node_changes_nothing() {
-    run(async {
+    run_in_real_time(async {
         let w = World::new().await;
         let guest = Guest::new(&w, "guest");
         let certificate = guest.under_temp_ca(&w);
         let (_, keys) = w.post(1, "GetAppKey", &json!({}), &strs(&certificate)).await;
         let alone = w.listen(2, &[1]).await;
         let mut last = Value::Null;
-        for _ in 0..50 {
+        for _ in 0..600 {
             last = parsed(&w.curl_at(alone, 2, "GetAppKey", &strs(&certificate)).await).1;
             if last == keys {
                 return;
@@ -188,7 +188,7 @@ fn the_death_of_a_node_changes_nothing() {
 
 #[test]
 fn who_shows_nothing_or_something_else_gets_nothing() {
-    run(async {
+    run_in_real_time(async {
         let w = World::new().await;
         let (guest, other) = (Guest::new(&w, "guest"), Guest::new(&w, "other"));
         let none = json!({});
@@ -235,7 +235,7 @@ fn who_shows_nothing_or_something_else_gets_nothing() {
 
 #[test]
 fn bad_requests_are_told_what_is_wrong() {
-    run(async {
+    run_in_real_time(async {
         let w = World::new().await;
         assert_eq!(error(&w.get(1, "Nope", &[]).await), (404, "Service not found: Nope"));
         assert_eq!(error(&w.get(1, "getmeta", &[]).await), (404, "Service not found: getmeta"));
@@ -269,7 +269,7 @@ fn bad_requests_are_told_what_is_wrong() {
 
 #[test]
 fn the_env_key_is_signed_as_sdks_verify_it() {
-    run(async {
+    run_in_real_time(async {
         let w = World::new().await;
         let app = hex::encode(APP.0);
         let (status, answer) = w.get(2, &format!("GetAppEnvEncryptPubKey?app_id={app}"), &[]).await;
@@ -316,7 +316,7 @@ fn the_env_key_is_signed_as_sdks_verify_it() {
 
 #[test]
 fn stalled_bodies_of_many_sources_do_not_block_short_calls() {
-    run(async {
+    run_in_real_time(async {
         let w = World::new().await;
         let address = w.address(1);
         for (sources, bytes) in [(3, 99), (16, 100_000)] {
@@ -330,7 +330,7 @@ fn stalled_bodies_of_many_sources_do_not_block_short_calls() {
 
 #[test]
 fn bodies_that_never_end_hold_up_their_senders_alone() {
-    run(async {
+    run_in_real_time(async {
         let w = World::new().await;
         let address = w.address(1);
         let begun = tokio::task::spawn_blocking(move || {

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::error;
 use super::world::{Guest, World};
 use dstack_test_cluster::cluster::{APP, Cluster};
-use dstack_test_cluster::{run, system_now};
+use dstack_test_cluster::{run_in_real_time, system_now};
 
 fn config() -> CertificateConfig {
     CertificateConfig {
@@ -45,7 +45,7 @@ fn chain(answer: &(u16, Value)) -> Vec<Vec<u8>> {
 
 #[test]
 fn the_chain_is_leaf_app_ca_root_and_verifies() {
-    run(async {
+    run_in_real_time(async {
         let w = World::new().await;
         let guest = Guest::new(&w, "guest");
         let wanted = CertificateConfig { ext_quote: true, ext_app_info: true, usage_client_auth: true, ..config() };
@@ -89,7 +89,7 @@ fn the_chain_is_leaf_app_ca_root_and_verifies() {
 
 #[test]
 fn a_guest_measures_what_it_was_told_of_its_image_and_goes_on() {
-    run(async {
+    run_in_real_time(async {
         let w = World::new().await;
         // An image hash that the guest merely claims goes into no certificate.
         let liar = Guest::booting(&w, "liar");
@@ -125,7 +125,7 @@ fn a_guest_measures_what_it_was_told_of_its_image_and_goes_on() {
 
 #[test]
 fn whatever_is_wrong_with_a_csr_is_refused_in_upstreams_words() {
-    run(async {
+    run_in_real_time(async {
         let w = World::new().await;
         let (guest, other) = (Guest::new(&w, "guest"), Guest::new(&w, "other"));
         let good = || guest.csr(config(), versioned(&guest));

@@ -53,6 +53,12 @@ fn start() -> (World, Collector) {
 
 #[test]
 fn requests_show_in_activity_traces_and_metrics() {
+    let mut world = after_all_requests();
+    all_metrics_are_listed(&world.cluster.node(1).metrics().unwrap());
+}
+
+/// Starts a cluster, makes requests of every kind, and checks how they show in activity and traces.
+fn after_all_requests() -> World {
     let (mut world, collector) = start();
     activity::is_attributed_only_where_proved(&mut world);
     traces::an_agents_request_is_one_trace(&mut world, &collector);
@@ -60,7 +66,7 @@ fn requests_show_in_activity_traces_and_metrics() {
     traces::callers_force_few_traces(&mut world, &collector);
     traces::nothing_unlisted_left(&collector);
     traces::a_stalled_collector_delays_nothing(&mut world, &collector);
-    all_metrics_are_listed(&world.cluster.node(1).metrics().unwrap());
+    world
 }
 
 /// Rules and panels rest on the list, so it must have every metric and label that a node serves.

@@ -8,8 +8,6 @@ use std::process::Command;
 use dstack_fixtures::pages::follow_page;
 use serde_json::{Value, json};
 
-use super::{activity, traces};
-
 /// Series and their values, one for each minute. Their job and instance are added.
 type Series = &'static [(&'static str, &'static str)];
 
@@ -139,9 +137,7 @@ fn the_queries_of_the_dashboard_parse() {
 fn promtool_accepts_live_metrics_and_the_page_holds() {
     let Some(promtool) = promtool() else { return };
     // A metric appears with its first event.
-    let (mut world, collector) = super::start();
-    activity::is_attributed_only_where_proved(&mut world);
-    traces::get_app_key_is_one_trace(&mut world, &collector);
+    let mut world = super::after_all_requests();
     let dir = world.cluster.dir().to_owned();
     let node = world.cluster.node(1);
     let (text, file) = (node.metrics().unwrap(), dir.join("metrics.txt"));

@@ -221,11 +221,8 @@ fn assert_revocation_excludes_liar(mut cluster: Cluster, socket: &std::path::Pat
         if revoked { Ok(()) } else { Err(unexpected("not revoked")) }
     })
     .unwrap();
-    until("the others to refuse the node", FORMING, || match asked(&mut rogue) {
-        Ok(_) => Err(unexpected(format!("an answer, although revoking {target:?} printed {said:?}"))),
-        Err(_) => Ok(()),
-    })
-    .unwrap();
+    // A node checks its applied state at each request, so the very next one is refused.
+    assert!(asked(&mut rogue).is_err(), "revoking {target:?} printed {said:?}, and the others still answer the node");
     check_values(&runtime.block_on(web.keys(&cluster.kms_urls())));
 }
 

@@ -7,7 +7,7 @@ use dstack_protocol::upgrade::Format;
 
 use super::recovery::refused;
 use super::*;
-use crate::commands::env_key;
+use crate::commands::{env_key, generations};
 
 const OLD: Generation = Generation(0);
 const NEW: Generation = Generation(1);
@@ -51,6 +51,16 @@ fn format_1_has_no_generations() {
     assert_eq!(nodes.decide(ActionKind::NewGeneration, NEW), Some(RefusalCode::ActionUnsupported));
     let size = nodes.w.state().size;
     assert_eq!((nodes.move_apps(Pace::AtOnce, &[]), nodes.w.state().size), (Some(RefusalCode::Malformed), size));
+}
+
+#[test]
+fn a_cluster_without_a_root_ca_gets_no_new_roots() {
+    let nodes = Nodes::upgraded();
+    let action = nodes.w.action(ActionKind::NewGeneration, Object::Generation(NEW), Vec::new());
+    let mut state = nodes.w.state().clone();
+    assert_eq!(generations::check(&state, &action), Ok(()));
+    state.genesis.ca_algorithm = dstack_protocol::genesis::CaAlgorithm::None;
+    assert_eq!(generations::check(&state, &action).unwrap_err().code, RefusalCode::RootNotPlanned);
 }
 
 #[test]
