@@ -1,5 +1,5 @@
 #!/bin/sh
-# The steps of chaos/testkit/tests/installed.rs that docs/install.md does not show. Each runs in the container.
+# The steps of chaos/testkit/tests/system/installed.rs that docs/install.md does not show. Each runs in the container.
 # Seat 1 is the installed unit. Like a plain TD it cannot seal, so a restart costs its share. Seats 2 and 3 run copies of the unit.
 set -eux
 cd /srv

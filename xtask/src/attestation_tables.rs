@@ -22,7 +22,7 @@ pub(crate) const PAGE: &str = "docs/attestation.md";
 const BEGIN: &str = "<!-- checks: made by `cargo xtask docs`; edit the source, not this table -->\n";
 const END: &str = "<!-- end of checks -->\n";
 /// Tests of evidence from emulated machines.
-const TESTKIT_TESTS: &str = "chaos/testkit/tests";
+const EMULATOR_TESTS: &str = "tee/emulator/tests";
 /// The file that defines the dated parts.
 const DATES: &str = "core/attest/src/dated_parts.rs";
 const DATES_BEGIN: &str = "<!-- dates: made by `cargo xtask docs`; edit the source, not this table -->\n";
@@ -191,7 +191,7 @@ pub(crate) fn findings(root: &Path) -> anyhow::Result<Vec<String>> {
     }
     let mut findings = Vec::new();
     let mut dated = tests.clone();
-    for file in files::sources(root)?.into_iter().filter(|file| file.starts_with(TESTKIT_TESTS)) {
+    for file in files::sources(root)?.into_iter().filter(|file| file.starts_with(EMULATOR_TESTS)) {
         dated.extend(test_names(&fs::read_to_string(root.join(&file))?));
     }
     for row in dates(root)?.iter().filter(|row| !dated.contains(row.test.as_str())) {

@@ -190,7 +190,8 @@ async fn a_guest_registers_with_the_gateway_that_its_kms_names() {
         fs::create_dir_all(guest.path("work/.host-shared")).unwrap();
         let [right, wrong, nobody] = [Some(GATEWAY), Some([0xcd; 20]), None].map(|id| Gateway::new(&kms, id));
         let foreign = Gateway::new(&other, Some(GATEWAY));
-        let all = [&right, &wrong, &nobody, &foreign];
+        let forged = Gateway::of_a_node(&kms, GATEWAY);
+        let all = [&right, &wrong, &nobody, &foreign, &forged];
         all.iter().for_each(|gateway| gateway.answers(200, registered()));
         let urls = |gateways: &[&Gateway]| json!({ "gateway_urls": gateways.iter().map(|gateway| &gateway.url).collect::<Vec<_>>() });
         let named = format!("{},0x{}", "12".repeat(20), hex::encode_upper(GATEWAY));
@@ -211,12 +212,12 @@ async fn a_guest_registers_with_the_gateway_that_its_kms_names() {
 
         // The right gateway is found after others, which receive no request.
         guest.keys(&kms, &node.url, &named);
-        let mut host = urls(&[&foreign, &wrong, &nobody, &right]);
+        let mut host = urls(&[&foreign, &forged, &wrong, &nobody, &right]);
         host["launch_ticket"] = json!("t".repeat(32));
         guest.write(".sys-config.json", &host);
         let config = guest.path("wg/dstack-wg0.conf");
         guest.prints(&[], &format!("written {}", config.display()));
-        assert!([&wrong, &nobody, &foreign].iter().all(|gateway| gateway.requests().is_empty()));
+        assert!([&wrong, &nobody, &foreign, &forged].iter().all(|gateway| gateway.requests().is_empty()));
         let requests = right.requests();
         let [(path, body, spki)] = requests.as_slice() else { panic!("one request, not {requests:?}") };
         assert_eq!(path, "/prpc/RegisterCvm?json");

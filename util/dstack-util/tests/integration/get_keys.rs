@@ -3,7 +3,6 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Output};
-use std::sync::Arc;
 
 use dstack_emulator::{SoftwareRoots, World};
 use dstack_protocol::RefusalCode;
@@ -19,7 +18,6 @@ const K256: &str = "261da6e22ebc221c13a04488b797e9b0aaa3d94ef21965bb76fa71b78828
 
 struct Setting {
     world: World,
-    cluster: Arc<Cluster>,
     nodes: [Node; 2],
     device: String,
 }
@@ -32,7 +30,7 @@ impl Setting {
         let nodes = [cluster.node().await, cluster.node().await];
         let compose = json!({ "name": "signer", "dstack_kms": { "cluster_id": "11".repeat(32), "pk_prf": PK_PRF } });
         std::fs::write(world.dir().join("app-compose.json"), compose.to_string()).unwrap();
-        Self { world, cluster, nodes, device }
+        Self { world, nodes, device }
     }
 
     fn file(&self, name: &str) -> PathBuf {
