@@ -1,8 +1,10 @@
 //! `cargo xtask ci`: the checks, both tiers of tests, runs under faults, and one run of each benchmark.
 //!
-//! Every part is bounded by a count and has fixed seeds, so a commit gets the same verdict on every machine. Source: ADR 0061.
+//! Every part has fixed seeds, and none is left out when time is short. Source: ADR 0061.
 
 use std::time::Instant;
+
+use anyhow::anyhow;
 
 use crate::shell::{Shell, seconds};
 use crate::{bench, chaos, check, planted, setup, sim, test};
@@ -14,8 +16,14 @@ pub(crate) fn run(shell: &Shell) -> anyhow::Result<()> {
     let mut lines = vec![format!("setup: {}", seconds(begun.elapsed()))];
     lines.extend(check::run(shell)?);
     lines.push(planted::check(shell)?);
-    lines.extend(test::all(shell, true)?);
-    lines.push(sim::fixed_seeds(shell)?);
+    lines.extend(test::all(shell, false)?);
+    // The system tier begins with builds of one crate at a time, which leave a core idle. The simulator's time is virtual.
+    let (system, seeds) = std::thread::scope(|scope| {
+        let seeds = scope.spawn(|| sim::fixed_seeds(shell));
+        (test::system_tier(shell), seeds.join())
+    });
+    lines.extend(system?);
+    lines.push(seeds.map_err(|_| anyhow!("the thread of the fixed seeds panicked"))??);
     lines.push(chaos::fixed(shell)?);
     lines.push(bench::once(shell)?);
     summarize("ci", &lines, begun);

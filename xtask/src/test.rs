@@ -66,7 +66,8 @@ fn default_tier(shell: &Shell) -> anyhow::Result<Vec<String>> {
     Ok(lines)
 }
 
-fn system_tier(shell: &Shell) -> anyhow::Result<Vec<String>> {
+/// Runs the system tier alone. The default tier must have built the tests, and [`setup`] installed what both need.
+pub(crate) fn system_tier(shell: &Shell) -> anyhow::Result<Vec<String>> {
     let begun = Instant::now();
     let mut nextest = nextest(shell)?;
     nextest.envs(prepare_system(shell)?);

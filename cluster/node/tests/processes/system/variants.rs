@@ -32,7 +32,7 @@ fn variant(name: &str) -> Option<PathBuf> {
 #[test]
 fn the_nodes_of_images_serve_keys() {
     let Some((image, with_chain)) = variant("image").zip(variant("image-with-chain")).filter(|_| can_mount()) else { return };
-    let spec = ClusterSpec { node_program: Some(image), seat_programs: [(3, with_chain)].into(), ..ClusterSpec::prf_only() };
+    let spec = ClusterSpec { node_program: Some(image), seat_programs: [(3, with_chain)].into(), ..ClusterSpec::default() };
     let mut cluster = Cluster::plan(&spec).unwrap();
     let mut tds = Vec::new();
     for seat in 1..=3 {
