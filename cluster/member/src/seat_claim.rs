@@ -25,9 +25,9 @@ const CONSENT_FILE: &str = "share-loss-accepted";
 pub enum Claim {
     /// This key holds the seat.
     Held,
-    /// The seat is empty, or replacing its node loses no share.
+    /// The seat is empty, or its node may be replaced (see [`Claimant::claim`]).
     Open,
-    /// The seat and a share of each root belong to another key, and this one was never admitted.
+    /// The seat belongs to another key, which may hold shares, and this one was never admitted.
     ShareAtStake,
     /// The key had the seat, and the log gave it to another one since: no key is admitted twice.
     Earlier,
@@ -45,8 +45,9 @@ impl Claim {
         if keys.into_iter().any(|body| body.node_key == *key) {
             return Self::Earlier;
         }
-        let holds = state.roots.values().any(|root| root.vks.contains_key(&row.index));
-        if holds { Self::ShareAtStake } else { Self::Open }
+        // Whether the other key has a share must not matter: this state may be a prefix of the log from before it got one. A state in
+        // which the seat is still empty does no harm, because the log rejects an Admit whose incarnation is not the next one.
+        Self::ShareAtStake
     }
 }
 
@@ -108,7 +109,7 @@ impl Claimant {
                 self.files.write(CONSENT_FILE, format!("{}\n", hex::encode(self.key)).as_bytes())?;
             }
             Claim::ShareAtStake => bail!(
-                "{dir} was empty, and the cluster knows seat {seat} by the key and the share of another data folder. Is its volume mounted? Put \
+                "{dir} was empty, and the cluster knows seat {seat} by the key of another data folder. Is its volume mounted? Put \
                  the true folder in place of this one, which holds nothing but this try, and start again. Only if that folder is lost for good, start once \
                  with --accept-share-loss: the node then joins with a new key, and gets a new share if t other holders run"
             ),
@@ -131,5 +132,23 @@ impl Claimant {
                 std::future::pending::<()>().await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dstack_test_cluster::cluster::Cluster;
+
+    use super::*;
+
+    /// A node on an empty folder replays the log from its start, and so passes the states from before the key generation.
+    #[test]
+    fn a_filled_seat_is_not_open_in_a_state_without_shares() {
+        let cluster = Cluster::new(3, 0);
+        let claim = |key| cluster.log.read(|state| Claim::of(state, Seat(3), &key));
+
+        assert!(cluster.log.read(|state| state.roots.is_empty()));
+        assert_eq!(claim(cluster.keys[2].public()), Claim::Held);
+        assert_eq!(claim([9; 32]), Claim::ShareAtStake);
     }
 }
