@@ -7,8 +7,8 @@
 use std::time::Instant;
 
 use dstack_benches::report::short;
+use dstack_ledger::KmsMachine;
 use dstack_ledger::commands::env_key;
-use dstack_ledger::{KmsMachine, Machine as _};
 use dstack_protocol::ceremony::MessageKind;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::command::Command;

@@ -5,7 +5,6 @@ use std::cell::LazyCell;
 use criterion::{BatchSize, Criterion};
 use dstack_benches::clock::CpuTime;
 use dstack_benches::intents;
-use dstack_ledger::Machine as _;
 use dstack_test_cluster::cluster::Cluster;
 
 use crate::measure;

@@ -15,7 +15,6 @@ pub fn batch(cluster: &Cluster, count: u8, keys: u8) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use dstack_ledger::Machine as _;
     use dstack_protocol::command::CommandAnswer;
 
     use super::*;

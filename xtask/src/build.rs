@@ -29,15 +29,16 @@ pub(crate) fn programs(shell: &Shell) -> anyhow::Result<Duration> {
     shell.run(build)
 }
 
-/// Builds the programs and all tests.
+/// Builds the programs, the simulator and all tests.
 pub(crate) fn tests(shell: &Shell) -> anyhow::Result<Duration> {
-    shell.run(shell.cargo(&["build", "--locked", "--workspace", "--bins", "--tests"]))
+    shell.run(shell.cargo(&["build", "--locked", "--workspace", "--bins", "--tests", "--features", "dstack-sim/program"]))
 }
 
 /// Builds the node that lies on command, and that exports the dealers' constants to the search of its memory.
 pub(crate) fn rogue(shell: &Shell) -> anyhow::Result<Duration> {
     let mut build = workspace(shell);
-    build.args(["--features", "dstack-node/insecure-rogue"]);
+    // The feature changes the Raft crate. Optimizing it a second time would take longer than the few tests of this node run.
+    build.args(["--features", "dstack-node/insecure-rogue", "--config", "profile.dev.package.dstack-raft.opt-level=0"]);
     variant(shell, build, &["dstack-kms"], ROGUE).map(|(_, elapsed)| elapsed)
 }
 

@@ -4,9 +4,7 @@
 
 use std::time::Instant;
 
-use anyhow::anyhow;
-
-use crate::shell::{Shell, seconds};
+use crate::shell::{Shell, beside, seconds};
 use crate::{bench, chaos, check, planted, setup, sim, test};
 
 /// Runs the parts in order and stops at the first failure.
@@ -18,12 +16,9 @@ pub(crate) fn run(shell: &Shell) -> anyhow::Result<()> {
     lines.push(planted::check(shell)?);
     lines.extend(test::all(shell, false)?);
     // The system tier begins with builds of one crate at a time, which leave a core idle. The simulator's time is virtual.
-    let (system, seeds) = std::thread::scope(|scope| {
-        let seeds = scope.spawn(|| sim::fixed_seeds(shell));
-        (test::system_tier(shell), seeds.join())
-    });
-    lines.extend(system?);
-    lines.push(seeds.map_err(|_| anyhow!("the thread of the fixed seeds panicked"))??);
+    let (system, seeds) = beside(|| test::system_tier(shell), || sim::fixed_seeds(shell))?;
+    lines.extend(system);
+    lines.push(seeds);
     lines.push(chaos::fixed(shell)?);
     lines.push(bench::once(shell)?);
     summarize("ci", &lines, begun);

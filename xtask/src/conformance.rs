@@ -130,7 +130,7 @@ fn block<'a>(page: &'a str, kind: &str) -> anyhow::Result<&'a str> {
 }
 
 /// The interpreter of an environment that has the SDK.
-fn python_sdk(shell: &Shell) -> anyhow::Result<PathBuf> {
+pub(crate) fn python_sdk(shell: &Shell) -> anyhow::Result<PathBuf> {
     let list = shell.root().join(FOLDER).join("python/requirements.txt");
     let folder = shell.target().join("conformance/python");
     let interpreter = folder.join("bin/python");

@@ -15,7 +15,7 @@ use crate::{setup, sim, tidy};
 
 const SEEDS_MAX: usize = 500;
 const CAUGHT_MIN: usize = 20;
-/// The simulator's own crate instantiates openraft. Optimizing it again for each patch takes longer than the seeds that it would speed up.
+/// Optimizing the simulator's own crate again for each patch takes longer than the seeds that it would speed up.
 const BUILD_FLAGS: [&str; 3] = ["--quiet", "--config", "profile.dev.package.dstack-sim.opt-level=0"];
 
 struct Bug {

@@ -38,7 +38,14 @@ impl Shell {
     /// A cargo command of the toolchain that runs us.
     pub(crate) fn cargo(&self, arguments: &[&str]) -> Command {
         let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-        self.command(cargo, arguments)
+        let mut command = self.command(cargo, arguments);
+        // `cargo run` describes our own package in these variables. Some build scripts watch them, so their crates would be compiled
+        // again at each change between `cargo xtask` and a plain `cargo`.
+        let of_this_package = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+        for (name, _) in env::vars_os().filter(|(name, _)| name.to_str().is_some_and(of_this_package)) {
+            command.env_remove(name);
+        }
+        command
     }
 
     /// Any command, in the workspace root.
@@ -78,6 +85,18 @@ impl Shell {
     pub(crate) fn works(&self, command: Command) -> bool {
         self.read(command).is_ok()
     }
+}
+
+/// Runs two jobs at the same time, and waits for both even if one fails.
+pub(crate) fn beside<A, B: Send>(
+    one: impl FnOnce() -> anyhow::Result<A>,
+    other: impl FnOnce() -> anyhow::Result<B> + Send,
+) -> anyhow::Result<(A, B)> {
+    let (one, other) = std::thread::scope(|scope| {
+        let other = scope.spawn(other);
+        (one(), other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    });
+    Ok((one?, other?))
 }
 
 /// Whether CI runs us: there a missing tool is a failure.

@@ -58,7 +58,7 @@ pub(crate) fn build(shell: &Shell, root: &Path, flags: &[&str]) -> anyhow::Resul
     let mut build = shell.cargo(&[]);
     // The crates of a copy have another version, so cargo must update its lock file.
     build.args(workspace.get_args().filter(|argument| !is_copy || *argument != "--locked"));
-    build.args(["--bin", "dstack-sim", "--features", "dstack-sim/optimized", "--config", "chaos/sim/optimized.toml"]);
+    build.args(["--bin", "dstack-sim", "--features", "dstack-sim/program"]);
     build.args(flags).current_dir(root).env("CARGO_TARGET_DIR", shell.target());
     if is_copy {
         // A copy is built again after each patch.

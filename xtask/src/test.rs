@@ -12,13 +12,15 @@ use std::time::Instant;
 
 use anyhow::Context as _;
 
-use crate::shell::{Shell, seconds};
+use crate::shell::{Shell, beside, seconds};
 use crate::{build, chain_kit, conformance, doctests, last_release, package, setup, sim, slowest, tee, variants, workspace};
 
 /// The variable that passes the number of threads to nextest. An argument overrides it.
 const THREADS_VARIABLE: &str = "NEXTEST_TEST_THREADS";
 /// The variable that names the folder in which emulated TEEs share the digests of executables.
 const DIGESTS_VARIABLE: &str = "DSTACK_EMULATOR_DIGESTS";
+/// The variable that names an interpreter with the published Python SDK.
+const PYTHON_VARIABLE: &str = "DSTACK_SDK_PYTHON";
 /// The crate by which tests start our programs.
 const PROCESSES: &str = "dstack-processes";
 
@@ -53,7 +55,10 @@ pub(crate) fn selected(shell: &Shell, with_system: bool, packages: &[String], fi
 /// It runs without the variables of the system tier, so in CI a test that stands in the wrong tier fails.
 fn default_tier(shell: &Shell) -> anyhow::Result<Vec<String>> {
     let mut lines = vec![format!("programs and tests: built, {}", seconds(build::tests(shell)?))];
-    lines.push(run_profile(shell, nextest(shell)?, "default")?);
+    let mut nextest = nextest(shell)?;
+    // If the SDK cannot be fetched, its own part below says so.
+    nextest.envs(conformance::python_sdk(shell).ok().map(|python| (PYTHON_VARIABLE, python)));
+    lines.push(run_profile(shell, nextest, "default")?);
     lines.push(match doctests::first(shell.root())? {
         None => "documentation tests: there are none".to_owned(),
         Some(first) => {
@@ -61,8 +66,10 @@ fn default_tier(shell: &Shell) -> anyhow::Result<Vec<String>> {
             format!("documentation tests (the first may be in {}): passed, {}", first.display(), seconds(elapsed))
         }
     });
-    lines.push(conformance::python(shell)?);
-    lines.extend(sim::scenarios(shell)?);
+    // The SDK mostly waits for its cluster, and the simulator never waits.
+    let (python, scenarios) = beside(|| conformance::python(shell), || sim::scenarios(shell))?;
+    lines.push(python);
+    lines.extend(scenarios);
     Ok(lines)
 }
 
@@ -111,8 +118,8 @@ pub(crate) fn nextest(shell: &Shell) -> anyhow::Result<Command> {
     let _may_be_absent = fs::remove_dir_all(&digests);
     fs::create_dir_all(&digests).with_context(|| format!("cannot make {}", digests.display()))?;
 
-    // One test more than there are cores, because a test of processes spends part of its time waiting for them.
-    let threads = std::thread::available_parallelism().map_or(1, usize::from).saturating_add(1);
+    // Two tests for each core, because a test of processes waits for them about half of the time.
+    let threads = std::thread::available_parallelism().map_or(1, usize::from).saturating_mul(2);
     let mut nextest = shell.cargo(&["nextest", "run", "--locked"]);
     nextest.env(THREADS_VARIABLE, threads.to_string()).env(DIGESTS_VARIABLE, digests);
     Ok(nextest)

@@ -15,7 +15,7 @@ use dstack_actors::recorder::Recorder;
 use dstack_benches::series::{self, Plan};
 use dstack_benches::tls_world::{self, NOW};
 use dstack_emulator::{Host, Measured};
-use dstack_ledger::{Effect, KmsMachine};
+use dstack_ledger::Effect;
 use dstack_processes::FORMING;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::command::{Command, CommandAnswer};
@@ -82,10 +82,8 @@ pub(super) fn rate(writers: usize, plan: Plan) -> anyhow::Result<f64> {
     })
 }
 
-type Raft = RaftHandle<KmsMachine, Observer, Peers>;
-
 struct Node {
-    raft: Raft,
+    raft: RaftHandle,
     recorder: Recorder,
     peers: Arc<Peers>,
     dialer: PeerDialer,
@@ -104,14 +102,14 @@ impl Node {
             writer: Arc::new(LogWriter::start(Arc::new(store), 1024)?),
             machine: cluster.log.machine(),
             sink: Box::new(audit.deferring()),
-            observer: Arc::clone(&observer),
-            transport: Arc::clone(&peers),
+            observer: observer.clone(),
+            transport: peers.clone(),
             now: Arc::clone(&now),
             votes: true,
             vouched: Arc::new(|_| Box::pin(async { Ok(()) })),
             electorate: None,
         };
-        let raft = Raft::start(parts).await?;
+        let raft = RaftHandle::start(parts).await?;
 
         let roots = tls_world::roots();
         let (verifier, host) = (Arc::new(AttestVerifier::new(tls_world::material(&roots))), Host::tdx(&seat.to_string(), &roots)?);
@@ -147,7 +145,7 @@ struct Observer {
     applied: watch::Sender<u64>,
 }
 
-impl AppliedObserver<KmsMachine> for Observer {
+impl AppliedObserver for Observer {
     fn applied(&self, at: AppliedAt, effects: Vec<Effect>) {
         for effect in effects {
             if let Effect::IntentsRecorded(receipts) = effect {
@@ -163,7 +161,7 @@ impl AppliedObserver<KmsMachine> for Observer {
 }
 
 struct RaftLog {
-    raft: Raft,
+    raft: RaftHandle,
     applied: watch::Receiver<u64>,
 }
 

@@ -60,6 +60,10 @@ impl Disk {
         self.shares.keys().filter(|(_, _, of, _)| *of == Some(root)).map(|(epoch, generation, ..)| (*epoch, *generation)).collect()
     }
 
+    pub(crate) fn has_leaf_with(&self, body: &[u8]) -> bool {
+        self.leaves.values().any(|leaf| leaf.body == body)
+    }
+
     pub(crate) fn has_records(&self) -> bool {
         self.engine.last(Tree::Meta).unwrap().is_some()
     }

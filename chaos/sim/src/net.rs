@@ -11,8 +11,10 @@ use dstack_member::known_seats::KnownSeats;
 use dstack_member::latency::{Latencies, measured};
 use dstack_member::ports::{HostAnswer, Network};
 use dstack_protocol::{Refusal, RefusalCode, Seat};
+use dstack_raft::transport::Call;
 use dstack_raft::{RpcKind, Transport, TransportError};
 use dstack_rules::Event;
+use futures::TryFutureExt as _;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -159,15 +161,15 @@ impl Link {
 }
 
 impl Transport for Link {
-    async fn call(&self, seat: Seat, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, TransportError> {
+    fn call(&self, seat: Seat, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Call<'_> {
         let to = seat.0;
-        self.send(seat, Route::Raft(kind), body, timeout).await.map_err(|failure| match failure {
+        Box::pin(self.send(seat, Route::Raft(kind), body, timeout).map_err(move |failure| match failure {
             Failure::Unreachable => TransportError::Closed { to, detail: "connection refused".to_owned() },
             Failure::Broken => TransportError::Broken { to, detail: "connection reset".to_owned() },
             Failure::Timeout => TransportError::Timeout { to, timeout_ms: timeout.as_millis() as u64 },
             Failure::Denied { code, detail } => TransportError::Refused { to, code: code.to_owned(), detail },
             Failure::Refused(refusal) => TransportError::Refused { to, code: refusal.code.text().to_owned(), detail: refusal.got },
-        })
+        }))
     }
 }
 

@@ -41,11 +41,11 @@ const STATE_EVERY: u64 = 8;
 
 pub(crate) struct Node {
     pub(crate) process: Arc<Process>,
-    pub(crate) member: Arc<Member<Link>>,
-    pub(crate) actors: Actors<Link>,
+    pub(crate) member: Arc<Member>,
+    pub(crate) actors: Actors,
     pub(crate) combine: Combine,
     pub(crate) link: Link,
-    endpoint: Endpoint<dstack_ledger::KmsMachine, dstack_member::Observer, Link>,
+    endpoint: Endpoint,
 }
 
 /// Runs a node until it stops by itself. `started` gets it once it listens.
@@ -106,7 +106,7 @@ async fn live(
         checkpoint_every_entries: 200,
         has_records: unconfirmed.is_none(),
         seals: mounted.seals,
-        accept_share_loss: true,
+        accept_share_loss: mounted.seals,
         is_onboarded: Box::new(|| false),
         writer: Arc::new(writer),
         sink: Box::new(mounted.clone()),
@@ -134,7 +134,7 @@ async fn live(
     let mut actors = Actors::new(&member, parts);
     actors.ceremony.roots = plan.roots;
     actors.ceremony.log = Arc::new(Intercepted { seat, log: Arc::clone(&member.log) });
-    let mut duties = tasks::spawn(&member, effects, async {});
+    let mut duties = tasks::spawn(&member, effects, Box::pin(async {}));
     if !plan.roots.is_empty() {
         duties.spawn(actors.ceremonies());
         actors.spawn_duties(&mut duties);

@@ -14,6 +14,7 @@ use crate::faults::{self, Script};
 use crate::injection::{self, Effect};
 use crate::plan::{Plan, WorldKind};
 use crate::random::{between, chance, pick, shuffled};
+use crate::rotation::Step;
 use crate::stories::Story;
 use crate::world::{Machines, World};
 use crate::{disk, liars, logs, operators, rotation, shares, system, timeline, workload};
@@ -84,6 +85,11 @@ async fn swarm(world: World) {
         running.spawn_local(operators::change_rosters(world));
     }
     if world.plan.rotates {
+        // A replacement takes longer than the faults last. So that they also meet its later steps, they may wait until one is due.
+        if let Some(step) = pick(&[None, Some(Step::Move), Some(Step::Destroy)]) {
+            workload::ready().await;
+            rotation::advance_to(world, step).await;
+        }
         running.spawn_local(rotation::repeat(world));
     }
     if chance(85) {

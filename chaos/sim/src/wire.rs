@@ -2,6 +2,7 @@
 //!
 //! The layouts of `dstack_raft::rpc` and `dstack_raft::format` are repeated here, so that the shipped crate exports nothing for forgeries.
 
+use dstack_protocol::codec::sha256;
 use dstack_protocol::{Refusal, Seat};
 use dstack_raft::RpcKind;
 use dstack_raft::rpc::RPC_VERSION;
@@ -85,6 +86,13 @@ pub(crate) struct VoteResponse {
     pub(crate) last: Option<LogId>,
 }
 
+#[derive(Debug, Serialize)]
+pub(crate) struct Transfer {
+    pub(crate) from: Vote,
+    pub(crate) to: u16,
+    pub(crate) last: Option<LogId>,
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotChunk {
     pub(crate) vote: Vote,
@@ -114,7 +122,19 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> T {
     postcard::from_bytes(bytes.strip_prefix(&[RPC_VERSION]).unwrap()).unwrap()
 }
 
+impl SnapshotChunk {
+    /// A snapshot in one chunk.
+    pub(crate) fn whole(vote: Vote, meta: Vec<u8>, bytes: Vec<u8>) -> Self {
+        Self { vote, meta, digest: sha256(&[&bytes]), total_bytes: bytes.len() as u64, offset: 0, bytes }
+    }
+}
+
 impl Vote {
+    /// The id of the entry that this leader writes at `index`.
+    pub(crate) fn entry_id(self, index: u64) -> LogId {
+        LogId { term: self.term, seat: self.seat, index }
+    }
+
     pub(crate) fn from_stored(bytes: &[u8]) -> Self {
         let (term, seat) = (u64::from_be_bytes(bytes[1..9].try_into().unwrap()), u16::from_be_bytes([bytes[9], bytes[10]]));
         Self { term, seat, committed: bytes[11] == 1 }
@@ -122,6 +142,11 @@ impl Vote {
 }
 
 impl LogId {
+    /// The log entry with this id and no content.
+    pub(crate) fn blank(self) -> Vec<u8> {
+        [&[1], &self.stored()[..], &[0]].concat()
+    }
+
     /// The log entry with this id and `command`.
     pub(crate) fn entry(self, command: &[u8]) -> Vec<u8> {
         [&[1], &self.stored()[..], &[1], command].concat()

@@ -25,7 +25,6 @@ use dstack_protocol::rpc::{
     PATH_PEER_MONO, PATH_PEER_PARTIAL, PATH_PEER_PROOFS, PATH_PEER_RETIRE, PATH_PEER_UNPROVEN, PATH_PEER_VIEW,
 };
 use dstack_protocol::{Refusal, RefusalCode, RootTag, Seat, Wire as _};
-use dstack_raft::Transport;
 use tokio::task::JoinSet;
 
 use crate::member::Member;
@@ -48,8 +47,8 @@ pub struct ActorParts {
     pub releases_max: usize,
 }
 
-pub struct Actors<T: Transport> {
-    member: Arc<Member<T>>,
+pub struct Actors {
+    member: Arc<Member>,
     pub holder: Arc<Holder>,
     pub signing: Signing,
     pub claims: signer::VerifyClaim,
@@ -59,8 +58,8 @@ pub struct Actors<T: Transport> {
     pub is_leaving: AtomicBool,
 }
 
-impl<T: Transport> Actors<T> {
-    pub fn new(member: &Arc<Member<T>>, parts: ActorParts) -> Self {
+impl Actors {
+    pub fn new(member: &Arc<Member>, parts: ActorParts) -> Self {
         let ActorParts { verifier, verify_node, tcb_warnings, authority, shares, share_files, read_leaf, releases_max, .. } = parts;
         // The pool outlives a log, and the state of the next one may be forged.
         shares.retire(|_, _| true);
@@ -120,7 +119,7 @@ impl<T: Transport> Actors<T> {
     }
 
     /// The task that takes part in ceremonies and loads sealed shares; see [`ceremony::run`].
-    pub fn ceremonies(&self) -> impl Future<Output = ()> + Send + use<T> {
+    pub fn ceremonies(&self) -> impl Future<Output = ()> + Send + use<> {
         let (member, parts) = (Arc::clone(&self.member), self.ceremony.clone());
         async move {
             // A forged key generation in an unconfirmed state would replace the real shares.

@@ -20,7 +20,7 @@ use dstack_protocol::log::Head;
 use dstack_protocol::rpc::PATH_PEER_CHECKPOINT;
 use dstack_protocol::state::State;
 use dstack_protocol::{Seat, Wire, wire_layout};
-use dstack_raft::{Transport, intersecting};
+use dstack_raft::intersecting;
 use tracing::{error, info};
 
 use crate::member::Member;
@@ -78,7 +78,7 @@ wire_layout! {
 }
 
 /// Asks the holders of a sharing for a confirmation whenever a share waits for one.
-pub(crate) async fn confirm_with_holders<T: Transport>(member: Arc<Member<T>>) {
+pub(crate) async fn confirm_with_holders(member: Arc<Member>) {
     let (trust, mut polls) = (&member.share_trust, 0);
     let mut awaited = trust.awaited.subscribe();
     while awaited.changed().await.is_ok() {
@@ -102,7 +102,7 @@ pub(crate) async fn confirm_with_holders<T: Transport>(member: Arc<Member<T>>) {
 ///
 /// # Errors
 /// They agree on another one: the received state must go.
-pub(crate) async fn confirm<T: Transport>(member: &Member<T>) -> anyhow::Result<()> {
+pub(crate) async fn confirm(member: &Member) -> anyhow::Result<()> {
     let mut polls = 0;
     loop {
         let voters = member.known.get().voters();
@@ -116,7 +116,7 @@ pub(crate) async fn confirm<T: Transport>(member: &Member<T>) -> anyhow::Result<
 }
 
 /// Asks `seats` once and notes those that agree. If `need` of them do, the state is confirmed, and the result is true.
-async fn poll<T: Transport>(member: &Member<T>, seats: &BTreeSet<Seat>, need: usize) -> anyhow::Result<bool> {
+async fn poll(member: &Member, seats: &BTreeSet<Seat>, need: usize) -> anyhow::Result<bool> {
     let received = || member.raft.with_state(|machine| machine.received().copied()).ok().flatten();
     let judged = received();
     let own = of_this_state(member.heads.checkpoints(), judged);
@@ -145,7 +145,7 @@ async fn poll<T: Transport>(member: &Member<T>, seats: &BTreeSet<Seat>, need: us
 
 /// Peers keep only the heads of their current run, and report them only to admitted nodes and to those of new seats. So a new checkpoint may
 /// be needed.
-async fn pause<T: Transport>(member: &Member<T>, polls: &mut u32) {
+async fn pause(member: &Member, polls: &mut u32) {
     let holds = |state: &State| state.seats.get(&member.seat).is_some_and(|row| row.node_key == member.node_key.public());
     let is_heard = read(&*member.log, |state| !state.members.is_empty() && holds(state)) == Ok(true) || member.is_newcomer(member.seat);
     *polls = polls.wrapping_add(is_heard.into());

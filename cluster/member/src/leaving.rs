@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use dstack_actors::ports::read;
-use dstack_raft::Transport;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -23,7 +22,7 @@ const DOUBT_MAX: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns when no repair needs this node, or after a minute. The node must keep serving meanwhile.
-pub async fn await_repair<T: Transport>(member: &Member<T>, actors: &Actors<T>) {
+pub async fn await_repair(member: &Member, actors: &Actors) {
     actors.is_leaving.store(true, Ordering::Relaxed);
     if !actors.attendance().holding.contains(&member.seat) {
         return;
@@ -39,7 +38,7 @@ pub async fn await_repair<T: Transport>(member: &Member<T>, actors: &Actors<T>) 
     }
 }
 
-async fn repaired<T: Transport>(member: &Member<T>, actors: &Actors<T>) {
+async fn repaired(member: &Member, actors: &Actors) {
     let (mut awaited, mut possible_at) = (BTreeSet::new(), Instant::now());
     loop {
         member.reachability.ask_all().await;

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 
 use crate::confirmed::Confirmed;
 use crate::known_seats::{Applied, KnownSeats, ROSTER_FILE};
-use crate::observer::{Effects, LateHeads, Observer, Raft};
+use crate::observer::{Effects, LateHeads, Observer};
 use crate::ports::{Files, Network, NodeVerifier};
 use crate::raft_log::RaftLog;
 use crate::restart::Wait;
@@ -37,7 +37,7 @@ use crate::tree_heads::{Signatory, TreeHeads};
 const OUT_OF_TOUCH: Duration = Duration::from_secs(5);
 
 /// The identity, the settings and the ports of a member.
-pub struct Parts<T> {
+pub struct Parts {
     pub definition: Arc<ClusterDefinition>,
     pub seat: Seat,
     pub node_key: Arc<NodeKey>,
@@ -62,7 +62,7 @@ pub struct Parts<T> {
     pub sink: Box<dyn LeafSink>,
     pub files: Arc<dyn Files>,
     /// Carries Raft's RPCs; `network` carries all others.
-    pub transport: Arc<T>,
+    pub transport: Arc<dyn Transport>,
     pub network: Arc<dyn Network>,
     pub evidence: Arc<dyn Evidence>,
     pub verifier: Arc<dyn NodeVerifier>,
@@ -72,11 +72,11 @@ pub struct Parts<T> {
 }
 
 /// A running member. It lives as long as one history of the log: a node that rejoins after a fork starts a new one.
-pub struct Member<T: Transport> {
+pub struct Member {
     pub definition: Arc<ClusterDefinition>,
     pub seat: Seat,
     pub node_key: Arc<NodeKey>,
-    pub raft: Raft<T>,
+    pub raft: RaftHandle,
     pub log: Arc<dyn Log>,
     pub peers: Arc<dyn Peers>,
     pub(crate) network: Arc<dyn Network>,
@@ -85,7 +85,7 @@ pub struct Member<T: Transport> {
     pub runtime: Handle,
     pub receipt_cache: Arc<ReceiptCache>,
     pub heads: Arc<TreeHeads>,
-    pub reachability: Arc<Reachability<T>>,
+    pub reachability: Arc<Reachability>,
     pub claimant: Claimant,
     pub known: Arc<KnownSeats>,
     pub(crate) newest_format: Format,
@@ -101,12 +101,12 @@ pub struct Member<T: Transport> {
     pub(crate) checkpoint_every_entries: u64,
 }
 
-impl<T: Transport> Member<T> {
+impl Member {
     /// Rebuilds the state from the store and starts Raft. No duty runs before [`crate::tasks::spawn`].
     ///
     /// # Errors
     /// Raft cannot start on the store.
-    pub async fn start(parts: Parts<T>) -> anyhow::Result<(Arc<Self>, Effects)> {
+    pub async fn start(parts: Parts) -> anyhow::Result<(Arc<Self>, Effects)> {
         let Parts { definition, seat, node_key, files, network, evidence, verifier, now, runtime, checkpoint_every_entries, .. } = parts;
         let cluster_id = *definition.cluster_id();
         let known = parts.known;
@@ -296,7 +296,7 @@ impl<T: Transport> Member<T> {
 }
 
 /// The check that Raft makes before it installs a snapshot.
-fn snapshot_check(heads: LateHeads) -> SnapshotCheck<KmsMachine> {
+fn snapshot_check(heads: LateHeads) -> SnapshotCheck {
     Arc::new(move |received| {
         let heads = heads.get().and_then(Weak::upgrade);
         Box::pin(async move { heads.ok_or_else(|| "this node still starts".to_owned())?.vouch_for(&received).await })

@@ -5,17 +5,14 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use dstack_actors::receipt_cache::ReceiptCache;
-use dstack_ledger::{Effect, KmsMachine};
-use dstack_raft::{AppliedAt, AppliedObserver, RaftHandle};
+use dstack_ledger::Effect;
+use dstack_raft::{AppliedAt, AppliedObserver};
 use tokio::sync::{mpsc, watch};
 
 use crate::tree_heads::TreeHeads;
 
 /// The tree heads need the log, so they are filled in after Raft has started.
 pub(crate) type LateHeads = Arc<OnceLock<Weak<TreeHeads>>>;
-
-/// The Raft node of a member, over transport `T`.
-pub type Raft<T> = RaftHandle<KmsMachine, Observer, T>;
 
 /// Queue of the effects of applied commands, for [`crate::tasks::spawn`].
 pub struct Effects(pub(crate) mpsc::UnboundedReceiver<AppliedEffect>);
@@ -27,7 +24,7 @@ pub(crate) struct AppliedEffect {
     pub(crate) replayed: bool,
 }
 
-pub struct Observer {
+pub(crate) struct Observer {
     receipt_cache: Arc<ReceiptCache>,
     heads: LateHeads,
     effects: mpsc::UnboundedSender<AppliedEffect>,
@@ -51,7 +48,7 @@ impl Observer {
     }
 }
 
-impl AppliedObserver<KmsMachine> for Observer {
+impl AppliedObserver for Observer {
     fn applied(&self, at: AppliedAt, effects: Vec<Effect>) {
         if effects.iter().any(|effect| matches!(effect, Effect::Changed(_))) {
             self.changes.send_replace(at.index);

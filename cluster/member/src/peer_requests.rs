@@ -13,7 +13,7 @@ use dstack_protocol::rpc::{
 };
 use dstack_protocol::state::{SeatRow, State};
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire as _};
-use dstack_raft::{RpcKind, Transport};
+use dstack_raft::RpcKind;
 
 use crate::confirmation::Witness;
 use crate::member::Member;
@@ -21,7 +21,7 @@ use crate::seat_claim::Claim;
 use crate::tasks::reachability::Answer;
 use crate::tasks::timelocks::encode_mono;
 
-impl<T: Transport> Member<T> {
+impl Member {
     /// Whether the log has admitted the peer's key for its seat. Before the first members version everybody takes part in forming the
     /// cluster; before genesis this node knows nobody and takes the log from whom the genesis document names.
     pub fn is_admitted(&self, seat: Seat, node_key: &[u8; 32]) -> bool {

@@ -8,23 +8,23 @@ use dstack_actors::ports::{Later, Log};
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::state::State;
 use dstack_protocol::{Refusal, RefusalCode, Wire};
-use dstack_raft::{Halt, ProposeError, Stopped, Transport};
+use dstack_raft::{Halt, ProposeError, RaftHandle, Stopped};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::observer::{Progress, Raft};
+use crate::observer::Progress;
 use crate::tasks::reachability::Reachability;
 
-pub(crate) struct RaftLog<T: Transport> {
-    raft: Raft<T>,
+pub(crate) struct RaftLog {
+    raft: RaftHandle,
     progress: Progress,
-    reachability: Arc<Reachability<T>>,
+    reachability: Arc<Reachability>,
     runtime: Handle,
 }
 
-impl<T: Transport> RaftLog<T> {
+impl RaftLog {
     /// The log of this node. Work runs on `runtime`, whichever thread asks.
-    pub(crate) fn new(raft: Raft<T>, progress: Progress, reachability: Arc<Reachability<T>>, runtime: Handle) -> Self {
+    pub(crate) fn new(raft: RaftHandle, progress: Progress, reachability: Arc<Reachability>, runtime: Handle) -> Self {
         Self { raft, progress, reachability, runtime }
     }
 }
@@ -59,7 +59,7 @@ fn of_propose(error: ProposeError) -> Refusal {
     }
 }
 
-impl<T: Transport> Log for RaftLog<T> {
+impl Log for RaftLog {
     fn propose(&self, command: Command, patience: Duration) -> Later<Result<CommandAnswer, Refusal>> {
         if let Command::Intents(batch) = &command {
             self.reachability.own_requests.fetch_add(batch.intents.len() as u64, Ordering::Relaxed);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use dstack_actors::ports::read;
 use dstack_protocol::resume::Resume;
 use dstack_protocol::{Refusal, RefusalCode};
-use dstack_raft::{Electorate, Restart, Stopped, Transport};
+use dstack_raft::{Electorate, Restart, Stopped};
 use dstack_threshold::node_key::verify;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -52,7 +52,7 @@ impl Wait {
     }
 }
 
-impl<T: Transport> Member<T> {
+impl Member {
     /// `Some` until this node knows that its records are not those of an older disk.
     pub fn waiting(&self) -> Option<Waiting> {
         self.wait.lock().clone()
@@ -93,7 +93,7 @@ impl<T: Transport> Member<T> {
     }
 }
 
-impl<T: Transport> Restart for Member<T> {
+impl Restart for Member {
     fn electorate(&self) -> Electorate {
         self.known.get().electorate()
     }

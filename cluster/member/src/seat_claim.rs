@@ -46,7 +46,7 @@ impl Claim {
             return Self::Earlier;
         }
         // Whether the other key has a share must not matter: this state may be a prefix of the log from before it got one. A state in
-        // which the seat is still empty does no harm, because the log rejects an Admit whose incarnation is not the next one.
+        // which the seat is still empty does no harm, because the log rejects an Admit whose incarnation is not above the seat's.
         Self::ShareAtStake
     }
 }
@@ -119,17 +119,19 @@ impl Claimant {
         Ok(())
     }
 
-    /// Returns when the log shows that this node must end; see [`Claimant::check`].
-    pub async fn refused(&self, log: &dyn Log) -> anyhow::Error {
+    /// Checks the claim after each applied entry, until this key holds the seat. From then on no share can be at stake.
+    ///
+    /// # Errors
+    /// As [`Claimant::check`].
+    pub async fn check_until_held(&self, log: &dyn Log) -> anyhow::Result<()> {
         let mut applied = log.applied();
         loop {
             applied.mark_unchanged();
-            if let Err(error) = self.check(log) {
-                return error;
-            }
-            if applied.changed().await.is_err() {
-                // The node stops.
-                std::future::pending::<()>().await;
+            self.check(log)?;
+            let is_held = read(log, |state| self.claim(state)) == Ok(Claim::Held);
+            // The watch closes when the node stops.
+            if is_held || applied.changed().await.is_err() {
+                return Ok(());
             }
         }
     }

@@ -49,8 +49,8 @@ struct Arguments {
     /// Check the configuration and every file that it names, print it with all defaults, and end.
     #[arg(long)]
     check_config: bool,
-    /// Join with a new key although this seat has a share in another data folder, which a resharing then replaces. A node that finds its
-    /// folder empty asks for this once; mount the true folder instead if there is one.
+    /// Join with a new key although this seat belongs to the key of another data folder. A resharing then replaces its share. A node that
+    /// finds its folder empty asks for this once; mount the true folder instead if there is one.
     #[arg(long)]
     accept_share_loss: bool,
 }

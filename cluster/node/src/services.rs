@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use actix::Arbiter;
-use dstack_member::Actors;
+use dstack_member::{Actors, Member};
 use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::{Generation, RootTag};
 use tokio::sync::Notify;
@@ -23,9 +23,6 @@ use crate::limits::disk_reads::DiskReads;
 use crate::limits::rates::{AppBudget, Budget};
 use crate::limits::reads::Reads;
 
-/// A member whose Raft runs over RA-TLS.
-pub(crate) type Member = dstack_member::Member<dstack_raft::peers::Peers>;
-
 /// An encoded attestation, with the time at which it was made.
 type KeptAttestation = (Instant, Vec<u8>);
 
@@ -38,7 +35,7 @@ pub(crate) struct Services {
     pub(crate) genesis_attestations: tokio::sync::Mutex<BTreeMap<(Generation, RootTag), KeptAttestation>>,
     /// The cached status document, and when it was made.
     pub(crate) status_cache: tokio::sync::Mutex<Option<(Instant, axum::body::Bytes)>>,
-    pub(crate) actors: Actors<dstack_raft::peers::Peers>,
+    pub(crate) actors: Actors,
     /// Rate limits of claims: by source, and by authenticated app.
     pub(crate) claim_budget: Budget,
     pub(crate) claims_of_apps: AppBudget,

@@ -1,4 +1,4 @@
-//! openraft state machine over a [`Machine`].
+//! openraft state machine over the [`KmsMachine`].
 //!
 //! Owns: the applied position, taking and installing snapshots, and the order of an apply: change the state, store the leaves,
 //! notify the observer, respond.
@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use dstack_ledger::{DeferredSnapshot, EntryId, Leaf, Machine};
+use dstack_ledger::{DeferredSnapshot, Effect, EntryId, KmsMachine, Leaf};
 use dstack_runtime::blocking;
 use futures::{Stream, StreamExt as _};
 use openraft::{
@@ -31,14 +31,16 @@ use crate::{
     types::{LogId, Payload, Response, SnapshotMeta, StoredMembership, TypeConfig},
 };
 
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
+
 /// Entries applied before their leaves are written out together.
 const APPLY_BATCH_MAX: usize = 64;
 /// Time for which a checkpoint waits to be cosigned although later ones exist.
 const COSIGNING_PATIENCE: Duration = Duration::from_secs(10);
 
 /// The machine and its applied position, shared with the rest of this crate.
-pub(crate) struct State<M> {
-    machine: RwLock<M>,
+pub(crate) struct State {
+    machine: RwLock<KmsMachine>,
     /// Last applied entry; changes after the sink has taken the leaves of that entry.
     applied: watch::Sender<Option<LogId>>,
     /// Index of the last entry that ended at a checkpoint position.
@@ -58,8 +60,8 @@ impl From<StateBroken> for io::Error {
     }
 }
 
-impl<M: Machine> State<M> {
-    pub(crate) fn new(machine: M) -> Self {
+impl State {
+    pub(crate) fn new(machine: KmsMachine) -> Self {
         Self {
             machine: RwLock::new(machine),
             applied: watch::Sender::new(None),
@@ -68,11 +70,11 @@ impl<M: Machine> State<M> {
         }
     }
 
-    pub(crate) fn read(&self) -> Result<RwLockReadGuard<'_, M>, StateBroken> {
+    pub(crate) fn read(&self) -> Result<RwLockReadGuard<'_, KmsMachine>, StateBroken> {
         self.machine.read().map_err(|_| StateBroken)
     }
 
-    fn write(&self) -> Result<RwLockWriteGuard<'_, M>, StateBroken> {
+    fn write(&self) -> Result<RwLockWriteGuard<'_, KmsMachine>, StateBroken> {
         self.machine.write().map_err(|_| StateBroken)
     }
 
@@ -101,11 +103,11 @@ struct Pending {
 }
 
 /// Implementation of openraft's state machine trait.
-pub(crate) struct StateMachine<M, O> {
-    state: Arc<State<M>>,
+pub(crate) struct StateMachine {
+    state: Arc<State>,
     disk: Disk,
     leaves: Arc<LeafWriter>,
-    observer: Arc<O>,
+    observer: Arc<dyn AppliedObserver>,
     applied: Option<LogId>,
     membership: StoredMembership,
     pending: Option<Pending>,
@@ -113,8 +115,8 @@ pub(crate) struct StateMachine<M, O> {
     overtaken: Option<(Pending, Instant)>,
 }
 
-impl<M: Machine, O: AppliedObserver<M>> StateMachine<M, O> {
-    pub(crate) fn new(state: Arc<State<M>>, disk: Disk, leaves: Arc<LeafWriter>, observer: Arc<O>) -> Self {
+impl StateMachine {
+    pub(crate) fn new(state: Arc<State>, disk: Disk, leaves: Arc<LeafWriter>, observer: Arc<dyn AppliedObserver>) -> Self {
         Self { state, disk, leaves, observer, applied: None, membership: StoredMembership::default(), pending: None, overtaken: None }
     }
 
@@ -123,7 +125,7 @@ impl<M: Machine, O: AppliedObserver<M>> StateMachine<M, O> {
     }
 
     /// Applies one batch to the state in memory. Neither observer nor proposer is notified yet.
-    fn apply_batch(&mut self, batch: Vec<Result<EntryResponder<TypeConfig>, io::Error>>) -> Result<Batch<M>, io::Error> {
+    fn apply_batch(&mut self, batch: Vec<Result<EntryResponder<TypeConfig>, io::Error>>) -> Result<Batch, io::Error> {
         let replayed = !*self.state.live.borrow();
         let state = Arc::clone(&self.state);
         let mut done = Batch { leaves: Vec::new(), told: Vec::new(), answers: Vec::new(), checkpoint: None };
@@ -162,14 +164,14 @@ impl<M: Machine, O: AppliedObserver<M>> StateMachine<M, O> {
 }
 
 /// Work that remains after a batch was applied in memory, in the order of the fields.
-struct Batch<M: Machine> {
+struct Batch {
     leaves: Vec<Leaf>,
-    told: Vec<(AppliedAt, Vec<M::Effect>)>,
+    told: Vec<(AppliedAt, Vec<Effect>)>,
     answers: Vec<(openraft::storage::ApplyResponder<TypeConfig>, Vec<u8>)>,
     checkpoint: Option<u64>,
 }
 
-impl<M: Machine, O: AppliedObserver<M>> RaftStateMachine<TypeConfig> for StateMachine<M, O> {
+impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = Arc<Vec<u8>>;
     type SnapshotBuilder = Builder;
 
@@ -246,7 +248,7 @@ impl<M: Machine, O: AppliedObserver<M>> RaftStateMachine<TypeConfig> for StateMa
     }
 }
 
-impl<M: Machine, O: AppliedObserver<M>> StateMachine<M, O> {
+impl StateMachine {
     /// A builder for the state as it is, which must be at a checkpoint position.
     fn builder_now(&self) -> Builder {
         let taken = self.state.read().map_err(io::Error::from).and_then(|machine| {

@@ -90,6 +90,7 @@ mod tests {
     fn default_is_valid_and_impossible_timing_is_refused() {
         let checked = RaftConfig::default().checked().unwrap();
         assert_eq!((checked.heartbeat_interval, checked.enable_pre_vote), (200, Some(true)));
+        assert_eq!(checked.enable_leader_restore, Some(false), "a leader that restarts must be elected again");
         let late = RaftConfig { heartbeat_ms: 600, ..RaftConfig::default() };
         assert!(matches!(late.checked(), Err(ConfigError::Elections { heartbeat_ms: 600, .. })));
     }

@@ -1,10 +1,10 @@
 //! Ports of the Raft node: observers of applied commands, and the store of audit leaves.
 //!
-//! The state machine's own contract is [`dstack_ledger::Machine`]. Source: architecture.md §7; threshold.md §2.6.
+//! Source: architecture.md §7; threshold.md §2.6.
 
 use std::io;
 
-use dstack_ledger::{Leaf, Machine};
+use dstack_ledger::{Effect, Leaf};
 
 /// Log position of an applied entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,8 +21,8 @@ pub struct AppliedAt {
 /// proposer gets the response.
 ///
 /// Calls run on the apply task, so blocking here blocks the log. Implementations queue the effects and return.
-pub trait AppliedObserver<M: Machine>: Send + Sync + 'static {
-    fn applied(&self, at: AppliedAt, effects: Vec<M::Effect>);
+pub trait AppliedObserver: Send + Sync + 'static {
+    fn applied(&self, at: AppliedAt, effects: Vec<Effect>);
 
     /// The state was replaced by a snapshot whose last entry is `index`.
     fn restored(&self, index: u64);
@@ -31,15 +31,6 @@ pub trait AppliedObserver<M: Machine>: Send + Sync + 'static {
     fn is_transferable(&self, _size: u64) -> bool {
         true
     }
-}
-
-/// An observer for nodes that need none (tests, read-only tools).
-#[derive(Debug, Default, Clone, Copy)]
-pub struct NoObserver;
-
-impl<M: Machine> AppliedObserver<M> for NoObserver {
-    fn applied(&self, _at: AppliedAt, _effects: Vec<M::Effect>) {}
-    fn restored(&self, _index: u64) {}
 }
 
 /// Store of audit leaves. Calls block and run on a worker thread.

@@ -249,7 +249,6 @@ impl Gate {
         *locked(&self.censor) = censor;
     }
 
-    #[cfg(test)]
     pub(crate) fn lift_bans(&self) {
         locked(&self.cut_off).clear();
     }

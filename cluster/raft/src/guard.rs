@@ -260,25 +260,22 @@ pub(crate) fn commit_within(request: &AppendRequest) -> Commit {
 /// The sets of voters that a configuration may have: those that the applied state allows, from the committed one on. Any other would let a
 /// leader go on with a few accomplices.
 pub(crate) struct Eligible {
-    /// Oldest first; `None` if the machine does not restrict them.
-    sets: Option<Vec<BTreeSet<u64>>>,
+    /// Oldest first.
+    sets: Vec<BTreeSet<u64>>,
 }
 
 impl Eligible {
-    pub(crate) fn new(sets: Option<Vec<BTreeSet<Seat>>>, committed: &Membership) -> Self {
-        let from_committed = |sets: Vec<BTreeSet<Seat>>| {
-            let sets: Vec<BTreeSet<u64>> = sets.into_iter().map(|set| set.into_iter().map(node_id).collect()).collect();
-            let first = sets.iter().position(|set| committed.get_joint_config().first() == Some(set)).unwrap_or(0);
-            sets.into_iter().skip(first).collect()
-        };
-        Self { sets: sets.map(from_committed) }
+    pub(crate) fn new(sets: Vec<BTreeSet<Seat>>, committed: &Membership) -> Self {
+        let sets: Vec<BTreeSet<u64>> = sets.into_iter().map(|set| set.into_iter().map(node_id).collect()).collect();
+        let first = sets.iter().position(|set| committed.get_joint_config().first() == Some(set)).unwrap_or(0);
+        Self { sets: sets.into_iter().skip(first).collect() }
     }
 
     /// The seats in which an unacceptable set of `membership` differs from the newest acceptable one.
     pub(crate) fn ineligible(&self, membership: &Membership) -> Vec<u64> {
-        let Some((sets, newest)) = self.sets.as_ref().and_then(|sets| Some((sets, sets.last()?))) else { return Vec::new() };
+        let Some(newest) = self.sets.last() else { return Vec::new() };
         let given = membership.get_joint_config();
-        match given.iter().find(|set| !sets.contains(set)) {
+        match given.iter().find(|set| !self.sets.contains(set)) {
             Some(set) => set.symmetric_difference(newest).copied().collect(),
             None if given.is_empty() => newest.iter().copied().collect(),
             None => Vec::new(),
@@ -430,8 +427,7 @@ mod tests {
     #[test]
     fn a_configuration_follows_the_members_versions_and_never_goes_back() {
         let of = |sets: &[&[u64]]| Membership::new_with_defaults(sets.iter().map(|set| set.iter().copied().collect()).collect(), []);
-        let versions = || Some([3, 4, 5].map(|count| (1..=count).map(Seat).collect()).to_vec());
-        assert_eq!(Eligible::new(None, &of(&[])).ineligible(&of(&[&[1, 7]])), [0; 0]);
+        let versions = || [3, 4, 5].map(|count| (1..=count).map(Seat).collect()).to_vec();
         let eligible = Eligible::new(versions(), &of(&[&[1, 2, 3]]));
         assert_eq!(eligible.ineligible(&of(&[&[1, 2, 3], &[1, 2, 3, 4, 5]])), [0; 0]);
         assert_eq!(eligible.ineligible(&of(&[&[1, 2, 3, 4, 70_000]])), [5, 70_000]);

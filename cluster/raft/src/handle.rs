@@ -10,12 +10,13 @@ use std::{
     time::Duration,
 };
 
-use dstack_ledger::{Machine, reconfiguration::Configuration};
+use dstack_ledger::{KmsMachine, reconfiguration::Configuration};
 use dstack_protocol::{Seat, limits::COMMAND_BYTES_MAX};
 use dstack_ratls::Now;
 use dstack_storage::LogWriter;
+use futures::future::BoxFuture;
 use openraft::{
-    ChangeMembers, Raft,
+    ChangeMembers,
     async_runtime::watch::WatchReceiver as _,
     errors::{ClientWriteError, Fatal, InitializeError, RaftError},
 };
@@ -23,7 +24,7 @@ use tokio::{sync::watch, task::JoinHandle, time::Instant};
 use tracing::{info, warn};
 
 use crate::{
-    apply::{State, StateMachine},
+    apply::{Raft, State, StateMachine},
     config::RaftConfig,
     contract::{AppliedObserver, LeafSink},
     disk::{Disk, LogStorage},
@@ -47,6 +48,7 @@ use crate::{
 mod calls;
 mod elections;
 mod positions;
+mod test_hooks;
 
 pub use positions::Restart;
 
@@ -54,24 +56,24 @@ pub use positions::Restart;
 const RETRY_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(200));
 
 /// Arguments of [`RaftHandle::start`].
-pub struct Parts<M: Machine, O, T> {
+pub struct Parts {
     /// This node's seat: its Raft node id.
     pub seat: Seat,
     pub config: RaftConfig,
     /// The writer of the node's store.
     pub writer: Arc<LogWriter>,
     /// The machine with an empty state.
-    pub machine: M,
+    pub machine: KmsMachine,
     pub sink: Box<dyn LeafSink>,
-    pub observer: Arc<O>,
-    pub transport: Arc<T>,
+    pub observer: Arc<dyn AppliedObserver>,
+    pub transport: Arc<dyn Transport>,
     /// The wall clock, which only bounds the terms that peers may name.
     pub now: Now,
     /// Whether this node votes from the start, which is safe only on a disk that nobody can roll back. Otherwise see
     /// [`RaftHandle::confirm_records`], or [`RaftHandle::confirm`] for a node without records.
     pub votes: bool,
     /// Checks, before a received snapshot is installed, that signers known to this node cosigned its tree head.
-    pub vouched: SnapshotCheck<M>,
+    pub vouched: SnapshotCheck,
     /// The seats that must stand behind a leader while this node cannot rely on its own configuration; `None` follows any.
     pub electorate: Option<KnownElectorate>,
 }
@@ -87,19 +89,14 @@ pub struct Committed {
 }
 
 /// One node's Raft. Cheap to clone; all clones are the same node.
-pub struct RaftHandle<M: Machine, O: AppliedObserver<M>, T: Transport> {
-    shared: Arc<Shared<M, O, T>>,
+#[derive(Clone)]
+pub struct RaftHandle {
+    shared: Arc<Shared>,
 }
 
-impl<M: Machine, O: AppliedObserver<M>, T: Transport> Clone for RaftHandle<M, O, T> {
-    fn clone(&self) -> Self {
-        Self { shared: Arc::clone(&self.shared) }
-    }
-}
-
-struct Shared<M: Machine, O: AppliedObserver<M>, T> {
-    server: Server<M, O>,
-    transport: Arc<T>,
+struct Shared {
+    server: Server,
+    transport: Arc<dyn Transport>,
     leadership: watch::Receiver<Leadership>,
     halt: watch::Receiver<Option<Halt>>,
     leaves: Arc<LeafWriter>,
@@ -111,7 +108,7 @@ struct Shared<M: Machine, O: AppliedObserver<M>, T> {
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
-impl<M: Machine, O: AppliedObserver<M>, T> Drop for Shared<M, O, T> {
+impl Drop for Shared {
     fn drop(&mut self) {
         for task in self.tasks.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner).drain(..) {
             task.abort();
@@ -131,9 +128,14 @@ fn wire_ms(patience: Duration) -> u32 {
     u32::try_from(patience.as_millis()).unwrap_or(u32::MAX)
 }
 
-impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
+impl RaftHandle {
     /// Rebuilds the state from snapshot and log, then starts Raft. After an error the node must not continue.
-    pub async fn start(parts: Parts<M, O, T>) -> Result<Self, StartError> {
+    pub fn start(parts: Parts) -> BoxFuture<'static, Result<Self, StartError>> {
+        // The body of an `async fn` is compiled in each crate that awaits it. This one reaches nearly all of openraft, so it is boxed here.
+        Box::pin(Self::build(parts))
+    }
+
+    async fn build(parts: Parts) -> Result<Self, StartError> {
         let Parts { seat, config, writer, machine, sink, observer, transport, now, votes, vouched, electorate } = parts;
         let (heartbeat, election_max) = (Duration::from_millis(config.heartbeat_ms), Duration::from_millis(config.election_max_ms));
         let delay = Duration::from_millis(config.election_min_ms.saturating_sub(RaftConfig::default().election_min_ms));
@@ -184,7 +186,11 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     ///
     /// # Errors
     /// [`Refused`]: the RPC had no effect; send its code to the peer.
-    pub async fn handle(&self, kind: RpcKind, peer: Seat, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
+    pub fn handle<'a>(&'a self, kind: RpcKind, peer: Seat, bytes: &'a [u8]) -> BoxFuture<'a, Result<Vec<u8>, Refused>> {
+        Box::pin(self.serve(kind, peer, bytes))
+    }
+
+    async fn serve(&self, kind: RpcKind, peer: Seat, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
         if !matches!(kind, RpcKind::Snapshot | RpcKind::Vote) {
             return self.shared.server.handle(kind, peer, bytes).await;
         }
@@ -323,7 +329,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     ///
     /// # Errors
     /// [`Stopped`]: a fork was seen, or the state is broken; nothing may be decided from it any more.
-    pub fn with_state<R>(&self, read: impl FnOnce(&M) -> R) -> Result<R, Stopped> {
+    pub fn with_state<R>(&self, read: impl FnOnce(&KmsMachine) -> R) -> Result<R, Stopped> {
         self.check_fork()?;
         let machine = self.shared.server.state.read()?;
         Ok(read(&machine))
@@ -333,7 +339,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     /// has their entries.
     pub async fn secure_leaves(&self) -> Result<(), Stopped> {
         // The state shows an entry shortly before the sink has its leaves.
-        if let Some(shown) = self.with_state(M::entry)?
+        if let Some(shown) = self.with_state(KmsMachine::entry)?
             && !self.wait_applied(shown.index, Duration::from_secs(5)).await?
         {
             return Err(stopped("the audit log takes no leaves"));
@@ -361,11 +367,6 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     /// Bans `censor` as a leader and candidate until the next call. Once a majority does so, another node is elected.
     pub fn ban_leader(&self, censor: Option<Seat>) {
         self.shared.server.gate.ban_leader(censor);
-    }
-
-    #[cfg(test)]
-    pub(crate) fn lift_bans(&self) {
-        self.shared.server.gate.lift_bans();
     }
 
     /// Whether `leader` is banned at present.
@@ -551,7 +552,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         }
     }
 
-    pub(crate) fn raft(&self) -> &Raft<TypeConfig, StateMachine<M, O>> {
+    pub(crate) fn raft(&self) -> &Raft {
         &self.shared.server.raft
     }
 

@@ -6,14 +6,14 @@
 use std::time::Duration;
 
 use openraft::{
-    Raft, ReadPolicy,
+    ReadPolicy,
     async_runtime::watch::WatchReceiver as _,
     errors::{ClientWriteError, LinearizableReadError, RaftError},
-    storage::RaftStateMachine,
 };
 
+use crate::apply::Raft;
 use crate::pipeline::Reads;
-use crate::types::{Command, TypeConfig, seat_of};
+use crate::types::{Command, seat_of};
 use dstack_protocol::Seat;
 
 /// Outcome of a proposal on this node.
@@ -31,11 +31,7 @@ pub(crate) enum Proposal {
     Stopped(String),
 }
 
-pub(crate) async fn propose<SM: RaftStateMachine<TypeConfig>>(
-    raft: &Raft<TypeConfig, SM>,
-    command: Vec<u8>,
-    patience: Duration,
-) -> Proposal {
+pub(crate) async fn propose(raft: &Raft, command: Vec<u8>, patience: Duration) -> Proposal {
     if let Err(fatal) = &raft.metrics().borrow_watched().running_state {
         return Proposal::Stopped(fatal.to_string());
     }
@@ -63,11 +59,7 @@ pub(crate) enum ReadIndex {
     Stopped(String),
 }
 
-pub(crate) async fn read_index<SM: RaftStateMachine<TypeConfig>>(
-    raft: &Raft<TypeConfig, SM>,
-    reads: &Reads,
-    patience: Duration,
-) -> ReadIndex {
+pub(crate) async fn read_index(raft: &Raft, reads: &Reads, patience: Duration) -> ReadIndex {
     reads.begin();
     // A quorum round is used instead of the lease, which would rely on clocks that the host controls.
     let Ok(result) = tokio::time::timeout(patience, raft.get_read_linearizer(ReadPolicy::ReadIndex)).await else {

@@ -71,7 +71,7 @@ pub(crate) struct LeaderSupport {
 
 impl LeaderSupport {
     /// `election_max`: longest silence after which a follower becomes a candidate.
-    pub(crate) fn new<T: Transport>(own: Seat, transport: &Arc<T>, election_max: Duration) -> Self {
+    pub(crate) fn new(own: Seat, transport: &Arc<dyn Transport>, election_max: Duration) -> Self {
         let transport = Arc::clone(transport);
         let ask: Ask = Box::new(move |seat| {
             let transport = Arc::clone(&transport);

@@ -1,4 +1,4 @@
-//! Raft consensus: the openraft adapter that drives a [`dstack_ledger::Machine`].
+//! Raft consensus: the openraft adapter that drives the [`dstack_ledger::KmsMachine`].
 //!
 //! Owns: the Raft node of a seat, its RPCs and their validation, snapshots at checkpoint positions, linearizable reads.
 //! Never: holds a share, opens a socket, contains a rule of the KMS, or exposes an openraft type.
@@ -10,6 +10,9 @@
 //! - [`mod@format`], [`rpc`]: formats on disk and between nodes.
 //! - [`peers`]: the transport over RA-TLS.
 //! - [`audit_log`]: leaves in segment files.
+//!
+//! No type here is generic, so openraft is compiled once, in this crate, for every program that runs a node. The tests of clusters are
+//! stories of the simulator (`chaos/sim/src/stories`).
 
 #![forbid(unsafe_code)]
 
@@ -42,16 +45,16 @@ pub mod rpc;
 mod server;
 mod snapshot_receiver;
 pub mod status;
-mod term_limits;
 #[cfg(test)]
-mod tests;
+mod storage_suite;
+mod term_limits;
 pub mod transport;
 mod types;
 mod vote_recovery;
 
 pub use apply::StateBroken;
 pub use config::RaftConfig;
-pub use contract::{AppliedAt, AppliedObserver, LeafSink, NoObserver};
+pub use contract::{AppliedAt, AppliedObserver, LeafSink};
 pub use error::{MembersError, ProposeError, ReadError, StartError, Stopped};
 pub use guard::{Abstention, Contradiction, Refused};
 pub use handle::{AppliedWatch, Committed, Parts, RaftHandle, Restart};

@@ -4,28 +4,21 @@
 
 use std::time::Duration;
 
-use dstack_ledger::Machine;
-use openraft::{Raft, async_runtime::watch::WatchReceiver as _};
+use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::watch;
 
 use crate::{
-    apply::StateMachine,
-    contract::AppliedObserver,
+    apply::Raft,
     disk::Disk,
     metrics,
     status::{self, Halt, Leadership},
-    types::TypeConfig,
 };
 
 /// Pause between attempts to trigger a checkpoint's snapshot.
 const SNAPSHOT_PAUSE: Duration = Duration::from_millis(200);
 
 /// Publishes changes of term and leader.
-pub(crate) async fn follow_leadership<M: Machine, O: AppliedObserver<M>>(
-    raft: Raft<TypeConfig, StateMachine<M, O>>,
-    leadership: watch::Sender<Leadership>,
-    term: watch::Sender<u64>,
-) {
+pub(crate) async fn follow_leadership(raft: Raft, leadership: watch::Sender<Leadership>, term: watch::Sender<u64>) {
     let (mut watched, mut published) = (raft.metrics(), None);
     loop {
         let (now, applied) = {
@@ -45,11 +38,7 @@ pub(crate) async fn follow_leadership<M: Machine, O: AppliedObserver<M>>(
 }
 
 /// Publishes a fatal error. Raft stays stopped after one, because a failed append must not be skipped.
-pub(crate) async fn notice_halt<M: Machine, O: AppliedObserver<M>>(
-    raft: Raft<TypeConfig, StateMachine<M, O>>,
-    disk: Disk,
-    halt: watch::Sender<Option<Halt>>,
-) {
+pub(crate) async fn notice_halt(raft: Raft, disk: Disk, halt: watch::Sender<Option<Halt>>) {
     let mut watched = raft.metrics();
     loop {
         let stopped = status::halt(&watched.borrow_watched(), disk.was_full());
@@ -68,10 +57,7 @@ pub(crate) async fn notice_halt<M: Machine, O: AppliedObserver<M>>(
 }
 
 /// Triggers a snapshot at each checkpoint, after which the log up to it can be purged.
-pub(crate) async fn store_checkpoints<M: Machine, O: AppliedObserver<M>>(
-    raft: Raft<TypeConfig, StateMachine<M, O>>,
-    mut checkpoint: watch::Receiver<u64>,
-) {
+pub(crate) async fn store_checkpoints(raft: Raft, mut checkpoint: watch::Receiver<u64>) {
     while checkpoint.changed().await.is_ok() {
         let index = *checkpoint.borrow_and_update();
         // openraft ignores a trigger while it builds a snapshot or this one is not cosigned, so the trigger is repeated.

@@ -39,9 +39,9 @@ use crate::{
 const SNAPSHOT_REWINDS_MAX: u32 = 4;
 
 /// Makes one connection per peer for openraft.
-pub(crate) struct Network<T> {
+pub(crate) struct Network {
     pub(crate) seat: Seat,
-    pub(crate) transport: Arc<T>,
+    pub(crate) transport: Arc<dyn Transport>,
     /// Our current term, as far as it is known here; only bounds what peers may claim.
     pub(crate) term: watch::Receiver<u64>,
     pub(crate) term_limits: Arc<TermLimits>,
@@ -98,10 +98,10 @@ impl StepDownLimiter {
     }
 }
 
-impl<T: Transport> RaftNetworkFactory<TypeConfig> for Network<T> {
-    type Network = Peer<T>;
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = Peer;
 
-    async fn new_client(&mut self, target: u64, _node: &()) -> Peer<T> {
+    async fn new_client(&mut self, target: u64, _node: &()) -> Peer {
         Peer {
             seat: self.seat,
             target,
@@ -116,10 +116,10 @@ impl<T: Transport> RaftNetworkFactory<TypeConfig> for Network<T> {
 }
 
 /// Connection to one peer.
-pub(crate) struct Peer<T> {
+pub(crate) struct Peer {
     seat: Seat,
     target: u64,
-    transport: Arc<T>,
+    transport: Arc<dyn Transport>,
     term: watch::Receiver<u64>,
     term_limits: Arc<TermLimits>,
     step_down_limiter: Arc<StepDownLimiter>,
@@ -131,7 +131,7 @@ fn broken(cause: &dyn std::error::Error) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::from_string(cause))
 }
 
-impl<T: Transport> Peer<T> {
+impl Peer {
     async fn call(&self, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, RPCError<TypeConfig>> {
         let Some(seat) = seat_of(self.target) else {
             return Err(RPCError::Unreachable(Unreachable::from_string(format!("node id {} is no seat", self.target))));
@@ -254,7 +254,7 @@ impl<T: Transport> Peer<T> {
     }
 }
 
-impl<T: Transport> RaftNetworkV2<TypeConfig> for Peer<T> {
+impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = Arc<Vec<u8>>;
 
     async fn append_entries(&mut self, request: AppendRequest, option: RPCOption) -> Result<AppendResponse, RPCError<TypeConfig>> {

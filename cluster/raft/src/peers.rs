@@ -18,18 +18,17 @@ use axum::{
     response::{IntoResponse, Response},
     routing::post,
 };
-use dstack_ledger::Machine;
+use dstack_ledger::KmsMachine;
 use dstack_protocol::{Seat, limits::FRAME_BYTES_MAX};
 use dstack_ratls::{NodePeer, PeerError, peer_client::PeerClient};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::{
-    contract::AppliedObserver,
     guard::Refused,
     handle::RaftHandle,
     rpc,
-    transport::{RpcKind, Transport, TransportError},
+    transport::{Call, RpcKind, Transport, TransportError},
 };
 
 pub const PATH: &str = "/raft/v1";
@@ -135,14 +134,16 @@ impl Peers {
 }
 
 impl Transport for Peers {
-    async fn call(&self, to: Seat, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, TransportError> {
-        #[cfg(feature = "insecure-rogue")]
-        if crate::rogue::is_muted(to) {
-            return Err(TransportError::Unreachable { to: to.0, detail: "muted".to_owned() });
-        }
-        let outcome = self.ask(to, kind, body, timeout).await;
-        self.note(to, &outcome);
-        outcome
+    fn call(&self, to: Seat, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Call<'_> {
+        Box::pin(async move {
+            #[cfg(feature = "insecure-rogue")]
+            if crate::rogue::is_muted(to) {
+                return Err(TransportError::Unreachable { to: to.0, detail: "muted".to_owned() });
+            }
+            let outcome = self.ask(to, kind, body, timeout).await;
+            self.note(to, &outcome);
+            outcome
+        })
     }
 }
 
@@ -154,9 +155,9 @@ impl Transport for Peers {
 pub type IsAdmitted = Arc<dyn Fn(RpcKind, &NodePeer) -> bool + Send + Sync>;
 
 /// Routes of the Raft RPCs, to be merged into the router of node connections.
-pub fn router<M: Machine, O: AppliedObserver<M>, T: Transport>(handle: RaftHandle<M, O, T>, is_admitted: IsAdmitted) -> Router {
+pub fn router(handle: RaftHandle, is_admitted: IsAdmitted) -> Router {
     Router::new()
-        .route(&format!("{PATH}/{{kind}}"), post(answer::<M, O, T>))
+        .route(&format!("{PATH}/{{kind}}"), post(answer))
         .layer(DefaultBodyLimit::max(FRAME_BYTES_MAX))
         .with_state((Arc::new(Endpoint::new(handle)), is_admitted))
 }
@@ -188,8 +189,8 @@ impl ProposalBudgets {
 }
 
 /// The receiving end of the Raft RPCs, with the access rules that do not depend on the kind of connection.
-pub struct Endpoint<M: Machine, O: AppliedObserver<M>, T: Transport> {
-    handle: RaftHandle<M, O, T>,
+pub struct Endpoint {
+    handle: RaftHandle,
     proposed: ProposalBudgets,
 }
 
@@ -201,8 +202,8 @@ pub struct Denied {
     pub detail: String,
 }
 
-impl<M: Machine, O: AppliedObserver<M>, T: Transport> Endpoint<M, O, T> {
-    pub fn new(handle: RaftHandle<M, O, T>) -> Self {
+impl Endpoint {
+    pub fn new(handle: RaftHandle) -> Self {
         Self { handle, proposed: ProposalBudgets::default() }
     }
 
@@ -214,12 +215,12 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> Endpoint<M, O, T> {
         if !matches!(kind, RpcKind::Propose | RpcKind::Position) && !is_admitted {
             return denied(StatusCode::FORBIDDEN, "raft.not-admitted", "this node key is not admitted for its seat".to_owned());
         }
-        if kind == RpcKind::Propose && !self.proposed.take(peer, weight::<M>(body), Instant::now()) {
+        if kind == RpcKind::Propose && !self.proposed.take(peer, weight(body), Instant::now()) {
             let why = format!("at most {PROPOSED_BYTES_EACH_S} bytes a second are taken from one seat");
             return denied(StatusCode::TOO_MANY_REQUESTS, RATE_LIMITED, why);
         }
         if kind == RpcKind::Propose
-            && let Some(seat) = rpc::decode::<rpc::ProposeRequest<'_>>(body).ok().and_then(|request| M::proposer(request.command))
+            && let Some(seat) = rpc::decode::<rpc::ProposeRequest<'_>>(body).ok().and_then(|request| KmsMachine::proposer(request.command))
             && seat != peer
         {
             let proposer = if seat.0 == 0 { "the leader".to_owned() } else { format!("the node of seat {seat}") };
@@ -233,10 +234,10 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> Endpoint<M, O, T> {
     }
 }
 
-type Served<M, O, T> = (Arc<Endpoint<M, O, T>>, IsAdmitted);
+type Served = (Arc<Endpoint>, IsAdmitted);
 
-async fn answer<M: Machine, O: AppliedObserver<M>, T: Transport>(
-    State((endpoint, is_admitted)): State<Served<M, O, T>>,
+async fn answer(
+    State((endpoint, is_admitted)): State<Served>,
     Extension(peer): Extension<NodePeer>,
     Path(kind): Path<String>,
     body: Bytes,
@@ -255,8 +256,8 @@ async fn answer<M: Machine, O: AppliedObserver<M>, T: Transport>(
 }
 
 /// Charge for a proposal. Even the shortest costs an entry, a sync and a message to every node.
-fn weight<M: Machine>(body: &[u8]) -> usize {
-    let command = rpc::decode::<rpc::ProposeRequest<'_>>(body).map_or(body.len(), |request| M::weight(request.command));
+fn weight(body: &[u8]) -> usize {
+    let command = rpc::decode::<rpc::ProposeRequest<'_>>(body).map_or(body.len(), |request| KmsMachine::weight(request.command));
     command.max(PROPOSAL_BYTES_MIN)
 }
 
@@ -274,7 +275,6 @@ fn status(refused: &Refused) -> StatusCode {
 
 #[cfg(test)]
 mod tests {
-    use dstack_ledger::KmsMachine;
     use dstack_protocol::{
         ClusterId, NodeIndex, UnixMillis, Wire as _,
         command::Command,
@@ -306,7 +306,7 @@ mod tests {
         let (index, unix_ms) = (NodeIndex(3), UnixMillis(0));
         let reading = Reading { prev_beacon_pos: 0, prev_beacon: [0; 32], index, unix_ms, rand: [0; 32], sig: [0; 64] };
         let command = Command::Beacon(BeaconBody { cluster_id: ClusterId([1; 32]), readings: vec![reading] }).encode();
-        let cost = weight::<KmsMachine>(&rpc::encode(&rpc::ProposeRequest { patience_ms: 0, command: &command }).unwrap());
+        let cost = weight(&rpc::encode(&rpc::ProposeRequest { patience_ms: 0, command: &command }).unwrap());
         let (budgets, start) = (ProposalBudgets::default(), Instant::now());
         let in_an_hour = (0..3600).filter(|second| budgets.take(Seat(3), cost, start + Duration::from_secs(*second))).count();
         assert_eq!(in_an_hour, 903, "a burst of four, then one in four seconds");

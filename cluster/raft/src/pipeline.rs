@@ -217,7 +217,7 @@ mod tests {
         };
         let requests = futures::stream::iter(entries.iter().map(append));
         let results =
-            tokio::time::timeout(crate::tests::PATIENCE, results(&round_trip, &reads, requests, send).map(by_index).collect()).await;
+            tokio::time::timeout(Duration::from_secs(30), results(&round_trip, &reads, requests, send).map(by_index).collect()).await;
         (before.take(), results.expect("an append waits for an answer that it should overlap"))
     }
 

@@ -9,11 +9,11 @@ use std::{
     time::Duration,
 };
 
-use dstack_ledger::{EntryId, Machine};
+use dstack_ledger::{EntryId, KmsMachine};
 use dstack_protocol::{Seat, limits::COMMAND_BYTES_MAX};
 use dstack_runtime::blocking;
 use openraft::{
-    Raft, Snapshot,
+    Snapshot,
     async_runtime::watch::WatchReceiver as _,
     errors::{Fatal, RaftError},
     raft::TransferLeaderError,
@@ -22,8 +22,7 @@ use tokio::sync::Mutex;
 use tracing::{error, info, warn};
 
 use crate::{
-    apply::{State, StateMachine},
-    contract::AppliedObserver,
+    apply::{Raft, State},
     disk::Disk,
     format,
     gate::Gate,
@@ -43,10 +42,10 @@ use crate::{
 /// Longest time a forwarded proposal or read may wait here, whatever the peer asks for.
 const PATIENCE_MAX: Duration = Duration::from_secs(30);
 
-pub(crate) struct Server<M: Machine, O: AppliedObserver<M>> {
+pub(crate) struct Server {
     pub(crate) seat: Seat,
-    pub(crate) raft: Raft<TypeConfig, StateMachine<M, O>>,
-    pub(crate) state: Arc<State<M>>,
+    pub(crate) raft: Raft,
+    pub(crate) state: Arc<State>,
     pub(crate) gate: Arc<Gate>,
     pub(crate) disk: Disk,
     pub(crate) incoming: Mutex<Option<Incoming>>,
@@ -56,12 +55,12 @@ pub(crate) struct Server<M: Machine, O: AppliedObserver<M>> {
     pub(crate) reads: Arc<Reads>,
     pub(crate) term_limits: Arc<TermLimits>,
     pub(crate) leader_support: Arc<LeaderSupport>,
-    pub(crate) vouched: SnapshotCheck<M>,
+    pub(crate) vouched: SnapshotCheck,
     pub(crate) electorate: Option<KnownElectorate>,
 }
 
 /// Check that a snapshot's tree head is cosigned, before the snapshot replaces the state. Its argument is the restored machine.
-pub type SnapshotCheck<M> = Arc<dyn Fn(M) -> futures::future::BoxFuture<'static, Result<(), String>> + Send + Sync>;
+pub type SnapshotCheck = Arc<dyn Fn(KmsMachine) -> futures::future::BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 /// Source of what a node knows of the voters apart from its log.
 pub type KnownElectorate = Arc<dyn Fn() -> Electorate + Send + Sync>;
@@ -81,7 +80,7 @@ fn stopped_raft(error: RaftError<TypeConfig>) -> Refused {
     }
 }
 
-impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
+impl Server {
     /// Handles one RPC of the authenticated `peer`.
     pub(crate) async fn handle(&self, kind: RpcKind, peer: Seat, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
         let result = self.dispatch(kind, peer, bytes).await;
@@ -140,7 +139,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         Ok(self.eligible_among(sets))
     }
 
-    fn eligible_among(&self, sets: Option<Vec<BTreeSet<Seat>>>) -> Eligible {
+    fn eligible_among(&self, sets: Vec<BTreeSet<Seat>>) -> Eligible {
         Eligible::new(sets, self.raft.metrics().borrow_watched().committed_membership_config.membership())
     }
 

@@ -3,13 +3,14 @@
 //! Owns: the kinds of RPC, their size limits, the trait and its errors. [`crate::peers`] implements it.
 //! Source: architecture.md §2 (peers are authenticated); ADR 0002, pitfall 7 (every call is bounded in time).
 
-use std::{fmt, future::Future, time::Duration};
+use std::{fmt, time::Duration};
 
 use dstack_protocol::enum_names;
 use dstack_protocol::{
     Seat,
     limits::{COMMAND_BYTES_MAX, FRAME_BYTES_MAX},
 };
+use futures::future::BoxFuture;
 
 use crate::{format::ENTRY_OVERHEAD_BYTES, rpc::APPEND_ENTRIES_MAX};
 
@@ -119,11 +120,8 @@ pub enum TransportError {
 /// Client side of the Raft RPCs. An implementation must authenticate the peer as the addressed seat.
 pub trait Transport: Send + Sync + 'static {
     /// Sends `body` to `to` and waits at most `timeout` for the answer.
-    fn call(
-        &self,
-        to: Seat,
-        kind: RpcKind,
-        body: Vec<u8>,
-        timeout: Duration,
-    ) -> impl Future<Output = Result<Vec<u8>, TransportError>> + Send;
+    fn call(&self, to: Seat, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Call<'_>;
 }
+
+/// An RPC under way. It yields the encoded response.
+pub type Call<'a> = BoxFuture<'a, Result<Vec<u8>, TransportError>>;

@@ -1,20 +1,30 @@
-//! Three Raft nodes over RA-TLS on loopback, with on-disk stores and audit segments.
+//! Raft over what the simulator replaces: RA-TLS on loopback, stores on disk, and audit segments.
 //!
 //! Real sockets and threads are the subject, so the clock is real too, and a busy machine may cause an election at any moment.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::{
+    collections::BTreeSet,
+    io,
     net::SocketAddr,
-    sync::Arc,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
     time::{Duration, Instant},
 };
 
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots};
 use dstack_emulator::{Host, Measured, SoftwareRoots, Validity};
-use dstack_ledger::{Applied, Leaf, Machine};
-use dstack_protocol::{ClusterId, Seat, UnixMillis};
+use dstack_ledger::{ClusterDefinition, Effect, KmsMachine, Leaf};
+use dstack_protocol::{
+    ClusterId, NodeIndex, Seat, UnixMillis, Wire as _,
+    ceremony::{Message, MessageKind},
+    codec::sha256,
+    command::{Command, CommandAnswer},
+};
 use dstack_raft::{
-    NoObserver, Parts, ProposeError, RaftConfig, RaftHandle, RpcKind, Transport, TransportError,
+    AppliedAt, AppliedObserver, Committed, Halt, LeafSink, Parts, ProposeError, RaftConfig, RaftHandle, RpcKind, Transport, TransportError,
     audit_log::AuditLog,
     peers::{self, Peers},
 };
@@ -27,74 +37,74 @@ use dstack_ratls::{
 };
 use dstack_secret::Secret;
 use dstack_storage::{EngineKind, LogStore, LogWriter, RecordKey, StoreConfig};
+use dstack_test_keys::genesis;
 use ed25519_dalek::SigningKey;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 const NOW: UnixMillis = UnixMillis(1_790_000_000_000);
-const CLUSTER: ClusterId = ClusterId([0xc1; 32]);
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Keeps every command once; its answer is their number.
-#[derive(Default)]
-struct Journal {
-    commands: Vec<Vec<u8>>,
-    /// Commands that were applied a second time.
-    repeats: u32,
+/// The audit log of a node. If told to, it pretends to defer every leaf, and notes that a crash would lose some.
+#[derive(Clone)]
+struct Sink {
+    audit: AuditLog,
+    defers: Arc<AtomicBool>,
+    is_unflushed: Arc<AtomicBool>,
 }
 
-impl Machine for Journal {
-    type Effect = ();
-
-    fn apply(&mut self, command: &[u8]) -> Applied<()> {
-        if self.commands.iter().any(|kept| kept == command) {
-            self.repeats += 1;
-            return Applied { response: self.size().to_be_bytes().to_vec(), leaves: vec![], effects: vec![] };
-        }
-        let leaf = Leaf { pos: self.size(), record: b"record".to_vec(), body: command.to_vec() };
-        self.commands.push(command.to_vec());
-        Applied { response: self.size().to_be_bytes().to_vec(), leaves: vec![leaf], effects: vec![] }
+impl LeafSink for Sink {
+    fn append(&mut self, leaves: &[Leaf]) -> io::Result<()> {
+        LeafSink::append(&mut self.audit, leaves)?;
+        self.is_unflushed.store(false, SeqCst);
+        Ok(())
     }
 
-    fn snapshot(&self) -> Arc<Vec<u8>> {
-        Arc::new(self.commands.iter().flat_map(|command| [&[command.len() as u8][..], command].concat()).collect())
+    fn defer(&mut self, leaves: &[Leaf]) -> bool {
+        let is_deferred = self.defers.load(SeqCst) && self.append(leaves).is_ok();
+        self.is_unflushed.fetch_or(is_deferred, SeqCst);
+        is_deferred
     }
 
-    fn restored(&self, mut snapshot: &[u8]) -> Result<Self, String> {
-        let mut commands = Vec::new();
-        while let Some((length, rest)) = snapshot.split_first() {
-            let (command, rest) = rest.split_at_checked(usize::from(*length)).ok_or("truncated")?;
-            commands.push(command.to_vec());
-            snapshot = rest;
-        }
-        Ok(Self { commands, repeats: 0 })
-    }
-
-    fn at_checkpoint(&self) -> bool {
-        self.commands.last().is_some_and(|command| command == b"checkpoint")
-    }
-
-    fn size(&self) -> u64 {
-        self.commands.len() as u64
+    fn skip_to(&mut self, size: u64) -> io::Result<()> {
+        LeafSink::skip_to(&mut self.audit, size)
     }
 }
 
-type Handle = RaftHandle<Journal, NoObserver, Peers>;
+/// Records its calls, each command with the number of leaves that the audit log had by then.
+struct Observer {
+    audit: AuditLog,
+    applied: Mutex<Vec<(AppliedAt, u64)>>,
+    restored: Mutex<Vec<u64>>,
+}
+
+impl AppliedObserver for Observer {
+    fn applied(&self, at: AppliedAt, _effects: Vec<Effect>) {
+        self.applied.lock().unwrap().push((at, self.audit.next()));
+    }
+
+    fn restored(&self, index: u64) {
+        self.restored.lock().unwrap().push(index);
+    }
+}
 
 struct World {
     roots: SoftwareRoots,
+    definition: Arc<ClusterDefinition>,
+    dir: TempDir,
 }
 
 struct Node {
     seat: u16,
-    raft: Handle,
+    engine: EngineKind,
+    raft: RaftHandle,
     peers: Arc<Peers>,
-    audit: AuditLog,
+    sink: Sink,
+    observer: Arc<Observer>,
     address: SocketAddr,
     server: JoinHandle<()>,
     shutdown: CancellationToken,
-    _dir: TempDir,
 }
 
 fn now() -> Now {
@@ -105,14 +115,18 @@ fn node_key(seat: u16) -> SigningKey {
     SigningKey::from_bytes(&[seat as u8; 32])
 }
 
-fn hello(seat: u16) -> HelloIdentity {
-    HelloIdentity { cluster_id: CLUSTER, seat: Seat(seat), signer: Arc::new(node_key(seat)) }
-}
-
 impl World {
     fn new() -> Self {
         let seed = Secret::from_fn(|bytes: &mut [u8; 32]| bytes.fill(1));
-        Self { roots: SoftwareRoots::from_seed(&seed, Validity::around(NOW.0 / 1000)).unwrap() }
+        let roots = SoftwareRoots::from_seed(&seed, Validity::around(NOW.0 / 1000)).unwrap();
+        let definition = Arc::new(ClusterDefinition::new(&genesis::document(3).encode(), genesis::COLLATERAL).unwrap());
+        Self { roots, definition, dir: tempfile::tempdir().unwrap() }
+    }
+
+    /// Each test has a cluster id of its own, because the port of a killed node may go to a node of another test.
+    fn hello(&self, seat: u16) -> HelloIdentity {
+        let cluster_id = ClusterId(sha256(&[self.dir.path().as_os_str().as_encoded_bytes()]));
+        HelloIdentity { cluster_id, seat: Seat(seat), signer: Arc::new(node_key(seat)) }
     }
 
     fn peer_verifier(&self) -> Arc<AttestVerifier> {
@@ -130,21 +144,26 @@ impl World {
         CertificateSource::new(certificate.unwrap())
     }
 
+    /// Starts the node of `seat` on the files that it had before.
     async fn node(&self, seat: u16, engine: EngineKind) -> Node {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = self.dir.path().join(seat.to_string());
+        std::fs::create_dir_all(&dir).unwrap();
         let key = RecordKey::new(Secret::from_fn(|bytes: &mut [u8; 32]| bytes.fill(seat as u8)));
-        let store = LogStore::open(&StoreConfig::new(engine, dir.path().join("store")), &key).unwrap();
+        // The threads of an earlier run release the files some time after its end.
+        let store = eventually("free store", || LogStore::open(&StoreConfig::new(engine, dir.join("store")), &key).ok()).await;
         let writer = Arc::new(LogWriter::start(Arc::new(store), 1024).unwrap());
-        let audit = AuditLog::open(dir.path().join("audit"), None).unwrap();
+        let audit = AuditLog::open(dir.join("audit"), None).unwrap();
+        let sink = Sink { audit: audit.clone(), defers: Arc::default(), is_unflushed: Arc::default() };
+        let observer = Arc::new(Observer { audit, applied: Mutex::default(), restored: Mutex::default() });
         let peers = Arc::new(Peers::new());
-        let raft = Handle::start(Parts {
+        let raft = RaftHandle::start(Parts {
             seat: Seat(seat),
             config: RaftConfig { log_kept_entries: 0, ..RaftConfig::default() },
             writer,
-            machine: Journal::default(),
-            sink: Box::new(audit.clone()),
-            observer: Arc::new(NoObserver),
-            transport: Arc::clone(&peers),
+            machine: KmsMachine::new(Arc::clone(&self.definition)),
+            sink: Box::new(sink.clone()),
+            observer: observer.clone(),
+            transport: peers.clone(),
             votes: true,
             now: Arc::new(dstack_protocol::UnixMillis::default),
             vouched: Arc::new(|_| Box::pin(async { Ok(()) })),
@@ -159,21 +178,30 @@ impl World {
             now: now(),
             limits: Limits::default(),
             verifier_threads: 1,
-            hello: hello(seat),
+            hello: self.hello(seat),
             node_router: peers::router(raft.clone(), Arc::new(|_, peer| peer.hello.node_key == node_key(peer.hello.seat.0).node_key())),
             client_router: axum::Router::new(),
         };
         let server = Server::bind("127.0.0.1:0".parse().unwrap(), setup).await.unwrap();
         let (address, shutdown) = (server.local_address().unwrap(), CancellationToken::new());
         let server = tokio::spawn(server.run(shutdown.clone()));
-        Node { seat, raft, peers, audit, address, server, shutdown, _dir: dir }
+        Node { seat, engine, raft, peers, sink, observer, address, server, shutdown }
+    }
+
+    /// Three connected nodes that have applied the genesis document.
+    async fn formed(&self, engines: [EngineKind; 3]) -> Vec<Node> {
+        let nodes = futures::future::join_all((1..).zip(engines).map(|(seat, engine)| self.node(seat, engine))).await;
+        self.connect(&nodes);
+        nodes[0].raft.initialize(&(1..=3).map(Seat).collect()).await.unwrap();
+        commit(&nodes[0], self.definition.command(), &mut 0).await;
+        nodes
     }
 
     /// Gives every node of `nodes` a client for each of the others.
     fn connect(&self, nodes: &[Node]) {
         for node in nodes {
             let limits = PeerLimits { backoff_max: Duration::from_millis(200), ..PeerLimits::default() };
-            let dialer = PeerDialer::new(self.source(node.seat), self.peer_verifier(), now(), hello(node.seat), limits).unwrap();
+            let dialer = PeerDialer::new(self.source(node.seat), self.peer_verifier(), now(), self.hello(node.seat), limits).unwrap();
             for other in nodes.iter().filter(|other| other.seat != node.seat) {
                 let expected = ExpectedPeer { seat: Some(Seat(other.seat)), node_key: None };
                 node.peers.set(Seat(other.seat), dialer.peer(other.address, expected));
@@ -193,37 +221,72 @@ async fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Proposes `command` and returns the response. An election can leave the outcome unknown; that is counted in `retries`, and tried again.
-async fn commit(node: &Node, command: &str, retries: &mut u32) -> Vec<u8> {
+impl Node {
+    /// Ends the node as a crash would, and returns what starts it again.
+    async fn kill(self) -> (u16, EngineKind) {
+        self.shutdown.cancel();
+        self.raft.stop().await;
+        tokio::time::timeout(PATIENCE, self.server).await.unwrap().unwrap();
+        (self.seat, self.engine)
+    }
+
+    /// The leaves, once this node has every acknowledged one.
+    async fn leaves(&self) -> Vec<Leaf> {
+        self.raft.linearizable_read(PATIENCE).await.unwrap();
+        self.sink.audit.read_range(0, 1000, 1 << 20).unwrap()
+    }
+
+    async fn state(&self) -> Arc<Vec<u8>> {
+        self.raft.linearizable_read(PATIENCE).await.unwrap();
+        self.raft.with_state(KmsMachine::snapshot).unwrap()
+    }
+}
+
+/// A command that needs no signature. It is the message of a node that does not exist, and the log records its rejection in one leaf.
+fn marker(number: u8) -> Command {
+    Command::Ceremony(Message { kind: MessageKind::Live, index: NodeIndex(0x7fff), inst: [number; 32], body: Vec::new(), sig: [0; 64] })
+}
+
+/// The numbers of the markers among `leaves`, in their order.
+fn markers(leaves: &[Leaf]) -> Vec<u8> {
+    leaves.iter().filter_map(|leaf| Some(Message::decode(&leaf.body).ok()?.inst[0])).collect()
+}
+
+/// Proposes `command`. An election can leave the outcome unknown; that is counted in `retries`, and tried again.
+async fn commit(node: &Node, command: Command, retries: &mut usize) -> Committed {
+    let started = Instant::now();
     loop {
-        match node.raft.propose(command.into(), PATIENCE).await {
-            Err(ProposeError::Unknown { .. }) if *retries < 10 => *retries += 1,
-            outcome => return outcome.unwrap().response,
+        match node.raft.propose(command.encode(), PATIENCE).await {
+            Err(ProposeError::Unknown { .. }) if started.elapsed() < PATIENCE => *retries += 1,
+            outcome => return outcome.unwrap(),
         }
     }
+}
+
+/// Asserts that the audit log of `node` has the markers below `count` in order, and no more repeats than there were `retries`.
+async fn has_markers(node: &Node, count: u8, retries: usize) {
+    let mut found = markers(&node.leaves().await);
+    assert!(found.len() <= usize::from(count) + retries, "a command that was proposed once was applied twice: {found:?}");
+    let mut seen = BTreeSet::new();
+    found.retain(|number| seen.insert(*number));
+    assert_eq!(found, Vec::from_iter(0..count));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_agree_over_attested_connections() {
     let world = World::new();
-    let mut nodes =
-        vec![world.node(1, EngineKind::Sled).await, world.node(2, EngineKind::Redb).await, world.node(3, EngineKind::Memory).await];
-    world.connect(&nodes);
-    nodes[0].raft.initialize(&(1..=3).map(Seat).collect()).await.unwrap();
+    let mut nodes = world.formed([EngineKind::Sled, EngineKind::Redb, EngineKind::Memory]).await;
     let mut retries = 0;
-    for number in 0..30u64 {
-        let response = commit(&nodes[number as usize % 3], &format!("command {number}"), &mut retries).await;
-        assert_eq!(response, (number + 1).to_be_bytes());
+    for number in 0..30 {
+        let node = &nodes[usize::from(number) % 3];
+        let answer = CommandAnswer::decode(&commit(node, marker(number), &mut retries).await.response).unwrap();
+        assert_eq!(markers(&node.leaves().await[answer.outcomes[0].pos as usize..][..1]), [number]);
     }
     for node in &nodes {
-        node.raft.linearizable_read(PATIENCE).await.unwrap();
-        assert_eq!(node.raft.with_state(|journal| journal.commands.len()).unwrap(), 30);
-    }
-    // Leaves are in the segment files of every node, in order.
-    for node in &nodes {
-        let leaves = node.audit.read_range(0, 100, 1 << 20).unwrap();
-        assert_eq!(leaves.len(), 30);
-        assert_eq!(leaves[29].body, b"command 29");
+        has_markers(node, 30, retries).await;
+        // Each command has one leaf, which the audit log had before the observer was told.
+        let applied = node.observer.applied.lock().unwrap();
+        assert!(applied.len() > 30 && (1..).zip(&*applied).all(|(count, (_, stored))| *stored >= count), "{applied:?}");
     }
 
     // An RPC that names a third member as its sender is refused over the wire, with its code.
@@ -237,7 +300,7 @@ async fn three_nodes_agree_over_attested_connections() {
     assert_eq!((to, code.as_str()), (victim.seat, "raft.not-the-peer"));
 
     // Attested code that claims a member's seat with a key that was not admitted for it: it may propose, ask where the log is, and nothing else.
-    let claim = HelloIdentity { signer: Arc::new(node_key(99)), ..hello(liar.seat) };
+    let claim = HelloIdentity { signer: Arc::new(node_key(99)), ..world.hello(liar.seat) };
     let dialer = PeerDialer::new(world.source(99), world.peer_verifier(), now(), claim, PeerLimits::default()).unwrap();
     let stranger = Peers::new();
     stranger.set(Seat(victim.seat), dialer.peer(victim.address, ExpectedPeer::default()));
@@ -249,19 +312,92 @@ async fn three_nodes_agree_over_attested_connections() {
 
     // The leader dies with its connections; the others go on.
     let at = nodes.iter().position(|node| Seat(node.seat) == leader).unwrap();
-    let dead = nodes.remove(at);
-    dead.shutdown.cancel();
-    dead.raft.stop().await;
-    tokio::time::timeout(PATIENCE, dead.server).await.unwrap().unwrap();
-    commit(&nodes[0], "after", &mut retries).await;
+    nodes.remove(at).kill().await;
+    commit(&nodes[0], marker(30), &mut retries).await;
     for node in &nodes {
-        let repeats = || node.raft.with_state(|journal| (journal.commands.len() == 31).then_some(journal.repeats)).unwrap();
-        assert!(eventually("complete journal", repeats).await <= retries, "a command that was proposed once was applied twice");
+        has_markers(node, 31, retries).await;
     }
-    for node in nodes {
-        node.raft.shutdown(Duration::from_secs(1)).await;
-        node.shutdown.cancel();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_start_from_their_logs_and_snapshots_on_sled() {
+    start_from_logs_and_snapshots(EngineKind::Sled).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_start_from_their_logs_and_snapshots_on_redb() {
+    start_from_logs_and_snapshots(EngineKind::Redb).await;
+}
+
+async fn start_from_logs_and_snapshots(engine: EngineKind) {
+    let world = World::new();
+    let mut nodes = world.formed([engine; 3]).await;
+    let (mut retries, mut term) = (0, 0);
+    for number in 0..50 {
+        term = commit(&nodes[0], marker(number), &mut retries).await.term;
     }
+    assert!(nodes.iter().all(|node| node.raft.status().snapshot_index.is_none()), "a snapshot without a checkpoint");
+
+    // After a full stop the log is replayed, and the leader must be elected again, so that no log id is used twice.
+    nodes = restart(&world, nodes).await;
+    assert!(commit(&nodes[1], marker(50), &mut retries).await.term > term);
+    for node in &nodes {
+        has_markers(node, 51, retries).await;
+    }
+    assert!(nodes.iter().any(|node| node.observer.applied.lock().unwrap().iter().any(|(at, _)| at.replayed)), "nothing was replayed");
+
+    // A snapshot is the state at a checkpoint and nothing else. A node that has missed the purged entries is sent it.
+    let (lagging, _) = nodes.remove(2).kill().await;
+    commit(&nodes[0], marker(51), &mut retries).await;
+    let checkpoint = commit(&nodes[0], Command::Checkpoint, &mut retries).await.index;
+    commit(&nodes[0], marker(52), &mut retries).await;
+    for node in &nodes {
+        eventually("purged log", || (node.raft.status().purged_index == Some(checkpoint)).then_some(())).await;
+        assert_eq!(node.raft.status().snapshot_index, Some(checkpoint));
+    }
+    nodes.push(world.node(lagging, engine).await);
+    world.connect(&nodes);
+    let state = nodes[0].state().await;
+    assert_eq!(nodes[2].state().await, state);
+    assert_eq!(*nodes[2].observer.restored.lock().unwrap(), [checkpoint]);
+
+    // Each node starts from its snapshot, whether it took or received it.
+    for node in &restart(&world, nodes).await {
+        assert_eq!(node.state().await, state);
+        assert_eq!(*node.observer.restored.lock().unwrap(), [checkpoint]);
+    }
+}
+
+/// Kills all nodes, and then starts them again.
+async fn restart(world: &World, nodes: Vec<Node>) -> Vec<Node> {
+    let stopped = futures::future::join_all(nodes.into_iter().map(Node::kill)).await;
+    let nodes = futures::future::join_all(stopped.into_iter().map(|(seat, engine)| world.node(seat, engine))).await;
+    world.connect(&nodes);
+    nodes
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_flushes_deferred_leaves_on_demand_and_every_node_in_the_end() {
+    let world = World::new();
+    let nodes = world.formed([EngineKind::Memory; 3]).await;
+    nodes.iter().for_each(|node| node.sink.defers.store(true, SeqCst));
+    for (number, node) in (0..).zip(&nodes) {
+        let done = commit(node, marker(number), &mut 0).await;
+        assert!(node.raft.wait_applied(done.index, PATIENCE).await.unwrap());
+        let before = *node.raft.watch_leadership().borrow();
+        node.raft.secure_leaves().await.unwrap();
+        let was_follower = !before.is_leader && *node.raft.watch_leadership().borrow() == before;
+        assert!(!was_follower || !node.sink.is_unflushed.load(SeqCst), "seat {}", node.seat);
+    }
+    eventually("flush of the deferred leaves", || nodes.iter().all(|node| !node.sink.is_unflushed.load(SeqCst)).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_panic_of_the_raft_core_is_reported_as_a_halt() {
+    let world = World::new();
+    let node = world.node(1, EngineKind::Memory).await;
+    node.raft.dangerous_panic().await;
+    assert_eq!(eventually("halt", || node.raft.watch_halt().borrow().clone()).await, Halt::Panicked);
 }
 
 #[tokio::test(flavor = "multi_thread")]

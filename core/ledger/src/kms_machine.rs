@@ -24,11 +24,14 @@ use crate::commands::{
 use crate::definition::ClusterDefinition;
 use crate::effect::Effect;
 use crate::leaves::{Draft, answer, append, frontier, head, refused};
-use crate::machine::{Applied, DeferredSnapshot, EntryId, Machine};
+use crate::machine::{Applied, DeferredSnapshot, EntryId};
 use crate::runs::Runs;
 use crate::{recovery, seating, snapshot};
 
-/// The state, with what a node needs to advance it.
+/// The replicated state, with what a node needs to advance it. The same commands in the same order give the same state on all nodes.
+///
+/// It lives in memory. A start rebuilds it from the newest snapshot and the log behind it, so `apply` runs again for entries that were
+/// applied before the stop.
 #[derive(Debug, Clone)]
 pub struct KmsMachine {
     definition: Arc<ClusterDefinition>,
@@ -131,7 +134,7 @@ impl KmsMachine {
         Ok(Self { state, at_checkpoint, frozen, received, entry: self.entry, exportable, changed_size, ..blank })
     }
 
-    fn run(&mut self, command: Command) -> Applied<Effect> {
+    fn run(&mut self, command: Command) -> Applied {
         let switch = self.state.as_ref().and_then(|state| match command {
             Command::Upgrade(format) => upgrade::due(state).filter(|due| *due == format),
             _ => None,
@@ -156,7 +159,7 @@ impl KmsMachine {
         }
     }
 
-    fn open_log(&mut self, command: &Command) -> Applied<Effect> {
+    fn open_log(&mut self, command: &Command) -> Applied {
         if *command != self.definition.command() {
             return refused(RefusalCode::GenesisMismatch);
         }
@@ -175,7 +178,7 @@ impl KmsMachine {
         EntryRow { term: self.entry.term, leader: self.entry.leader, index: self.entry.index }
     }
 
-    fn advance(&mut self, state: &mut State, command: Command, size_before: u64) -> Applied<Effect> {
+    fn advance(&mut self, state: &mut State, command: Command, size_before: u64) -> Applied {
         let wants_checkpoint = matches!(command, Command::Checkpoint);
         let is_beacon = matches!(command, Command::Beacon(_));
         let cluster_id = *self.definition.cluster_id();
@@ -303,14 +306,15 @@ const CHECKPOINT_WEIGHT: usize = 1024 * 1024;
 /// A beacon costs every node a signature, a state row and a file. An honest follower proposes at most one a minute.
 const BEACON_WEIGHT: usize = 16 * 1024 * 1024;
 
-impl Machine for KmsMachine {
-    type Effect = Effect;
-
-    fn enter(&mut self, entry: EntryId) {
+/// The methods by which consensus drives the machine.
+impl KmsMachine {
+    /// Announces the Raft entry of the next command. Snapshots include it, so that a receiver can check their place in the log.
+    pub fn enter(&mut self, entry: EntryId) {
         self.entry = entry;
     }
 
-    fn weight(command: &[u8]) -> usize {
+    /// The cost of a command to each node, in bytes of log. The total that one seat may propose is limited.
+    pub fn weight(command: &[u8]) -> usize {
         match Command::decode(command) {
             Ok(Command::Checkpoint) => CHECKPOINT_WEIGHT,
             Ok(Command::Beacon(_)) => BEACON_WEIGHT,
@@ -318,11 +322,13 @@ impl Machine for KmsMachine {
         }
     }
 
+    /// The only seat that may propose this command, if it is restricted. Seat 0 stands for the leader, which forwards nothing.
+    ///
     /// Only the node that an Admit is about may propose it, over its attested connection. Otherwise a member could evict a newcomer's Admit
     /// with forged ones faster than its evidence can be verified.
     ///
     /// Only the leader opens and closes attempts. Otherwise a follower could keep every repair from starting.
-    fn proposer(command: &[u8]) -> Option<Seat> {
+    pub fn proposer(command: &[u8]) -> Option<Seat> {
         match Command::decode(command) {
             Ok(Command::Open(_) | Command::Step(_) | Command::Retire(_)) => Some(Seat(0)),
             Ok(Command::Ceremony(message)) if message.kind == MessageKind::Admit => {
@@ -332,12 +338,14 @@ impl Machine for KmsMachine {
         }
     }
 
-    fn entry(&self) -> Option<EntryId> {
+    /// The entry of the last applied command; `None` before the genesis.
+    pub fn entry(&self) -> Option<EntryId> {
         let entry = self.state.as_ref()?.entry;
         Some(EntryId { term: entry.term, leader: entry.leader, index: entry.index })
     }
 
-    fn apply(&mut self, command: &[u8]) -> Applied<Effect> {
+    /// Applies one committed command. It never fails and never panics, whatever the bytes: a bad command is answered with a refusal.
+    pub fn apply(&mut self, command: &[u8]) -> Applied {
         self.at_checkpoint = false;
         self.frozen = None;
         match Command::decode(command) {
@@ -348,33 +356,45 @@ impl Machine for KmsMachine {
         }
     }
 
-    fn snapshot(&self) -> Arc<Vec<u8>> {
+    /// The canonical serialization of the state.
+    pub fn snapshot(&self) -> Arc<Vec<u8>> {
         Arc::new(self.state.as_ref().map(State::to_bytes).unwrap_or_default())
     }
 
-    fn deferred_snapshot(&self) -> DeferredSnapshot {
+    /// The present [`Self::snapshot`], for later. The returned function encodes it, so that another thread can do that.
+    pub fn deferred_snapshot(&self) -> DeferredSnapshot {
         let frozen = self.frozen.clone().or_else(|| self.state.as_ref().map(|state| Arc::new(state.freeze())));
         Arc::new(move || Arc::new(frozen.as_ref().map(|frozen| frozen.to_bytes()).unwrap_or_default()))
     }
 
-    fn restored(&self, bytes: &[u8]) -> Result<Self, String> {
+    /// A machine with the state of a snapshot and the unreplicated parts of `self`, such as the trust roots.
+    ///
+    /// A snapshot is untrusted, so its signatures, admissions and commitments are all checked.
+    ///
+    /// # Errors
+    /// A description of the defect. The snapshot is then refused, and `self` stays in use.
+    pub fn restored(&self, bytes: &[u8]) -> Result<Self, String> {
         self.with_state((!bytes.is_empty()).then(|| snapshot::checked(&self.definition, bytes, self.newest)).transpose()?)
     }
 
-    fn reloaded(&self, bytes: &[u8]) -> Result<Self, String> {
+    /// Like [`Self::restored`], for a snapshot that this node has made or checked itself. Its signatures are not verified again.
+    pub fn reloaded(&self, bytes: &[u8]) -> Result<Self, String> {
         self.with_state((!bytes.is_empty()).then(|| snapshot::decoded(&self.definition, bytes, self.newest)).transpose()?)
     }
 
-    fn at_checkpoint(&self) -> bool {
+    /// Whether the state is at a checkpoint position. Snapshots are taken nowhere else.
+    pub fn at_checkpoint(&self) -> bool {
         self.at_checkpoint
     }
 
-    fn size(&self) -> u64 {
+    /// The number of leaves so far. The next leaf has this `pos`.
+    pub fn size(&self) -> u64 {
         self.state.as_ref().map_or(0, |state| state.size)
     }
 
-    fn voter_sets(&self) -> Option<Vec<BTreeSet<Seat>>> {
+    /// The sets of voters that a Raft configuration may have, oldest first.
+    pub fn voter_sets(&self) -> Vec<BTreeSet<Seat>> {
         let founders = || vec![self.definition.seats().iter().map(|grant| grant.seat).collect()];
-        Some(self.state.as_ref().map_or_else(founders, seating::voter_sets))
+        self.state.as_ref().map_or_else(founders, seating::voter_sets)
     }
 }

@@ -8,7 +8,6 @@ use dstack_protocol::log::{Head, Record, RecordKind, body_hash};
 use dstack_protocol::state::State;
 use dstack_protocol::{RefusalCode, Wire as _};
 
-use crate::effect::Effect;
 use crate::machine::{Applied, Leaf};
 
 /// A leaf that has no position yet.
@@ -59,7 +58,7 @@ pub(crate) fn answer(state: &State, outcomes: Vec<Outcome>) -> Vec<u8> {
 }
 
 /// Refuses a command without a leaf, because there is no log yet or the command does not decode.
-pub(crate) fn refused(code: RefusalCode) -> Applied<Effect> {
+pub(crate) fn refused(code: RefusalCode) -> Applied {
     let outcomes = vec![Outcome { pos: 0, code: code.number(), retry_after_ms: 0 }];
     let response = CommandAnswer { outcomes, size: 0, log_root: dstack_audit::empty_root() }.encode();
     Applied { response, leaves: Vec::new(), effects: Vec::new() }

@@ -11,7 +11,7 @@
 //! - [`custodian`]: the rows that a custodian reads, and the messages that it makes of them.
 //! - [`health`]: the margin and the alarms that operators see.
 //! - [`recovery`]: state exports, and the start of a new lineage from one.
-//! - [`Machine`]: the contract that consensus drives.
+//! - [`KmsMachine`]: the state machine that consensus drives.
 
 #![forbid(unsafe_code)]
 
@@ -36,5 +36,5 @@ pub mod view;
 pub use definition::ClusterDefinition;
 pub use effect::Effect;
 pub use kms_machine::KmsMachine;
-pub use machine::{Applied, DeferredSnapshot, EntryId, Leaf, Machine};
+pub use machine::{Applied, DeferredSnapshot, EntryId, Leaf};
 pub use view::{Formation, Signers};

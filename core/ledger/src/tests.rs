@@ -40,7 +40,7 @@ use dstack_test_ledger::driver::Driver;
 use dstack_test_ledger::signing_roots;
 use ed25519_dalek::{Signer as _, SigningKey};
 
-use crate::{Applied, ClusterDefinition, Effect, Formation, KmsMachine, Leaf, Machine, view};
+use crate::{Applied, ClusterDefinition, Effect, Formation, KmsMachine, Leaf, view};
 
 const T0: u64 = 1_800_000_000_000;
 const GENERATION: Generation = Generation(0);

@@ -1,7 +1,5 @@
 //! Forged snapshots, and the cosigned tree heads that their sender offers for them.
 
-use dstack_ledger::Machine as _;
-use dstack_protocol::codec::sha256;
 use dstack_protocol::log::{CosignedTreeHead, Head};
 use dstack_protocol::rpc::PATH_PEER_COSIGNED_HEAD;
 use dstack_protocol::state::{EntryRow, EnvRow, State};
@@ -58,7 +56,6 @@ async fn send(liar: &Liar, vote: Vote, forgery: Forgery, signatures: usize, expe
     state.entry = EntryRow { term: last.term, leader: last.seat.into(), index: last.index };
     forgery(liar, &mut state);
     let bytes = state.to_bytes();
-    let digest = sha256(&[&bytes]);
     let head = Head { state_root: state.root(), ..true_head };
     let cosigned = CosignedTreeHead { head, signatures: vec![(liar.index, liar.sign(&head.signed_bytes(&liar.cluster_id))); signatures] };
     let offer = Effect::Responses(Box::new(move |request, response| {
@@ -66,8 +63,7 @@ async fn send(liar: &Liar, vote: Vote, forgery: Forgery, signatures: usize, expe
             *response = Ok(cosigned.encode());
         }
     }));
-    let chunk =
-        SnapshotChunk { vote, meta: last.snapshot_meta(liar.world.plan.nodes), digest, total_bytes: bytes.len() as u64, offset: 0, bytes };
+    let chunk = SnapshotChunk::whole(vote, last.snapshot_meta(liar.world.plan.nodes), bytes);
     let response = liar.altering(offer, liar.call(&victim, RpcKind::Snapshot, &chunk)).await;
     liar.hit_if(expected.is_some_and(|code| is_refusal(&response, code)));
     liar.breach_if(victim.read(|state| state.entry.index >= last.index) == Ok(true), "a node installed a forged snapshot");

@@ -3,14 +3,18 @@
 //! A story begins with the start of the nodes, and ends like every run: its faults end, and the rules are checked.
 
 mod consensus;
+mod forged_rpcs;
+mod forger;
 mod keys;
 pub(crate) mod kill_table;
 mod old_disks;
 mod opening;
 mod recovery;
 mod regions;
+mod replication;
 mod resharing;
 mod roster;
+mod snapshots;
 mod speed;
 mod upgrades;
 
@@ -21,6 +25,7 @@ use crate::liars;
 use crate::plan::Plan;
 
 const PURGING: Plan = Plan { log_kept_entries: 0, ..Plan::RAFT };
+const RAFT_OF_FIVE: Plan = Plan { nodes: 5, ..Plan::RAFT };
 const KEYLESS: Plan = Plan { keyless: 3, ..Plan::CLUSTER };
 const ONE_MORE: Plan = Plan { reserve: 1, ..Plan::CLUSTER };
 const FIVE: Plan = Plan { nodes: 5, ..Plan::CLUSTER };
@@ -58,9 +63,41 @@ pub(crate) fn all() -> Vec<Story> {
         consensus::censoring_leader_is_replaced: Plan::RAFT,
         consensus::checkpoints_outrun_their_signatures: PURGING,
         consensus::empty_node_meets_a_deposed_leader: Plan::RAFT,
-        consensus::leader_was_admitted_unseen: Plan { nodes: 5, ..Plan::RAFT },
-        consensus::candidate_was_admitted_unseen: Plan { nodes: 5, ..Plan::RAFT },
+        consensus::leader_was_admitted_unseen: RAFT_OF_FIVE,
+        consensus::candidate_was_admitted_unseen: RAFT_OF_FIVE,
         consensus::fork_is_proven: Plan { liar: Some(opening::C), ..Plan::CLUSTER },
+        replication::proposals_side_by_side_get_one_order: Plan::RAFT,
+        replication::proposal_finds_the_next_leader: RAFT_OF_FIVE,
+        replication::leader_of_a_minority_acknowledges_nothing: RAFT_OF_FIVE,
+        replication::calls_to_a_silent_leader_end_soon_after_it_is_replaced: Plan::RAFT,
+        replication::node_that_was_cut_off_raises_no_term: Plan::RAFT,
+        replication::lost_answer_leaves_the_outcome_unknown: Plan::RAFT,
+        replication::leader_hands_over_before_it_shuts_down: Plan::RAFT,
+        replication::same_leader_sends_everything_again_to_a_node_that_lost_its_disk: Plan::RAFT,
+        replication::node_that_lost_its_disk_votes_only_after_its_peers_confirm_a_position: Plan::RAFT,
+        replication::seat_that_is_not_admitted_becomes_no_voter: Plan::RAFT,
+        replication::node_names_a_claimed_term_to_the_candidates_that_it_refuses: Plan::RAFT,
+        replication::node_with_the_longest_log_stands_despite_a_claimed_term: Plan::RAFT,
+        forged_rpcs::rpcs_in_another_name_are_refused: Plan::RAFT,
+        forged_rpcs::impossible_and_oversized_rpcs_are_refused: Plan::RAFT,
+        forged_rpcs::k3_one_unproven_append_does_not_stop_a_node: Plan::RAFT,
+        forged_rpcs::leader_that_contradicts_an_applied_entry_is_cut_off: Plan::RAFT,
+        forged_rpcs::a_leader_that_nobody_elected_is_not_followed: Plan::RAFT,
+        forged_rpcs::one_vote_of_five_elects_no_leader: RAFT_OF_FIVE,
+        forged_rpcs::earlier_leader_hears_of_its_successor_whatever_its_log_holds: Plan::RAFT,
+        forged_rpcs::a_claimed_position_that_no_log_reaches_keeps_nobody_from_voting: Plan::RAFT,
+        forged_rpcs::leader_commits_nothing_that_it_did_not_send: Plan::RAFT,
+        forged_rpcs::candidate_ends_no_lease_by_its_own_claim: Plan::RAFT,
+        forged_rpcs::configuration_of_voters_without_a_seat_is_refused: Plan::RAFT,
+        forged_rpcs::m10_no_series_of_terms_puts_a_node_out_of_the_reach_of_the_others: Plan::RAFT,
+        forged_rpcs::m10_a_member_cannot_restart_every_election: Plan::RAFT,
+        forged_rpcs::k3_a_vote_that_a_peer_only_reports_elects_nobody: Plan::RAFT,
+        forged_rpcs::k3_an_append_that_is_rejected_commits_nothing: Plan::RAFT,
+        forged_rpcs::k3_no_series_of_appends_stops_a_follower: Plan::RAFT,
+        snapshots::lagging_node_gets_a_snapshot_in_chunks: PURGING,
+        snapshots::malformed_snapshots_are_refused: PURGING,
+        snapshots::snapshot_with_a_voter_without_a_seat_is_refused: PURGING,
+        snapshots::k3_a_snapshot_that_appends_overtake_is_refused_and_stops_nobody: PURGING,
         keys::holder_is_just_behind_a_beacon: Plan::CLUSTER,
         keys::env_key_is_published: Plan::CLUSTER,
         keys::admit_of_a_dead_process_arrives_late: Plan::RAFT,

@@ -16,7 +16,6 @@ use dstack_protocol::command::Command;
 use dstack_protocol::limits::CEREMONY_ROUND_MS_MAX;
 use dstack_protocol::state::{AdmitRow, State};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Seat, Wire, binding};
-use dstack_raft::Transport;
 use dstack_runtime::blocking;
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
@@ -31,8 +30,8 @@ const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 /// Pause after evidence did not verify or a vouch was rejected. The cause may pass: this node's clock, its collateral or its own admission.
 const TRY_AGAIN: Duration = Duration::from_secs(3);
 
-pub(crate) struct Admission<T: Transport> {
-    pub(crate) member: Arc<Member<T>>,
+pub(crate) struct Admission {
+    pub(crate) member: Arc<Member>,
 }
 
 /// An Admit to vouch for.
@@ -93,7 +92,7 @@ enum Posted {
     Unknown,
 }
 
-impl<T: Transport> Admission<T> {
+impl Admission {
     fn cluster_id(&self) -> &ClusterId {
         self.member.definition.cluster_id()
     }

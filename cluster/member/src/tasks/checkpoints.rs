@@ -7,16 +7,14 @@ use std::time::Duration;
 
 use dstack_actors::ports::Log;
 use dstack_protocol::command::Command;
-use dstack_raft::Transport;
+use dstack_raft::RaftHandle;
 use tracing::{info, warn};
-
-use crate::observer::Raft;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Proposes checkpoints while this node leads.
-pub(crate) async fn run<T: Transport>(raft: Raft<T>, log: Arc<dyn Log>, every_entries: u64) {
+pub(crate) async fn run(raft: RaftHandle, log: Arc<dyn Log>, every_entries: u64) {
     // A checkpoint becomes a snapshot only once it is cosigned, and further ones would not help with that.
     let mut proposed_at = 0;
     loop {

@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use dstack_ledger::Effect;
 use dstack_protocol::log::RecordKind;
-use dstack_raft::Transport;
 
 use crate::member::Member;
 use crate::observer::{AppliedEffect, Effects};
 
-pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>, Effects(mut noted): Effects) {
+pub(crate) async fn run(member: Arc<Member>, Effects(mut noted): Effects) {
     while let Some(AppliedEffect { effect, replayed }) = noted.recv().await {
         match effect {
             Effect::HeadDue(head) => {

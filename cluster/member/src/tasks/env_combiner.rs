@@ -16,7 +16,6 @@ use dstack_protocol::env::{EnvKeyId, EnvPubBody};
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::state::EnvRow;
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode, Seat, Wire};
-use dstack_raft::Transport;
 use dstack_threshold::node_key::NodeKey;
 use tracing::{info, warn};
 
@@ -39,7 +38,7 @@ struct EnvCombiner {
 }
 
 /// Runs for the life of the node.
-pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>, combine: Combine) {
+pub(crate) async fn run(member: Arc<Member>, combine: Combine) {
     let combiner = EnvCombiner { seat: member.seat, node_key: Arc::clone(&member.node_key), log: Arc::clone(&member.log), combine };
     combiner.run().await;
 }

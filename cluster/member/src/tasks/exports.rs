@@ -13,7 +13,6 @@ use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::recovery::{EXPORT_FILE, Export};
 use dstack_protocol::state::FrozenState;
 use dstack_protocol::{Refusal, RefusalCode, Wire as _};
-use dstack_raft::Transport;
 use dstack_runtime::blocking;
 use tokio::time::Instant;
 use tracing::{debug, error, info};
@@ -28,7 +27,7 @@ const COSIGNING_PATIENCE: Duration = Duration::from_secs(30);
 /// Timeout of a proposal, and pause after a failed write.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-impl<T: Transport> Member<T> {
+impl Member {
     /// The latest checkpoint from which the cluster could be recovered: its cosigned head and its state.
     ///
     /// # Errors
@@ -49,12 +48,12 @@ impl<T: Transport> Member<T> {
     }
 }
 
-pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
+pub(crate) async fn run(member: Arc<Member>) {
     member.confirmed.wait().await;
     tokio::join!(write_exports(&member), propose_checkpoints(&member));
 }
 
-async fn write_exports<T: Transport>(member: &Member<T>) {
+async fn write_exports(member: &Member) {
     // A node that replays the log passes old checkpoints, which must not replace a newer export.
     let files = Arc::clone(&member.files);
     let stored = blocking::spawn(move || Some(Export::decode(&files.read(EXPORT_FILE)?).ok()?.cosigned.head.size));
@@ -77,7 +76,7 @@ async fn write_exports<T: Transport>(member: &Member<T>) {
     }
 }
 
-async fn propose_checkpoints<T: Transport>(member: &Member<T>) {
+async fn propose_checkpoints(member: &Member) {
     let mut current_at = Instant::now();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dstack_raft::Transport;
-
 use crate::member::Member;
 
 /// Interval between searches for a conflicting cosigned tree head.
@@ -13,7 +11,7 @@ const ATTRIBUTE_TRIES: u32 = 60;
 
 /// A contradicting leader proves nothing alone. A cosigned tree head that differs from one that this node signed proves a fork, and
 /// identifies the nodes that signed both.
-pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
+pub(crate) async fn run(member: Arc<Member>) {
     let mut contradicted = member.raft.watch_contradicted();
     while contradicted.changed().await.is_ok() {
         for _ in 0..ATTRIBUTE_TRIES {

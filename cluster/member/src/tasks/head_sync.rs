@@ -3,13 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dstack_raft::Transport;
-
 use crate::member::Member;
 
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 
-pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
+pub(crate) async fn run(member: Arc<Member>) {
     loop {
         // The flag is read first: once it is set, no unconfirmed snapshot can replace the state.
         let is_confirmed = member.confirmed.get();

@@ -10,7 +10,6 @@ use std::time::Duration;
 use dstack_ledger::seating;
 use dstack_protocol::Seat;
 use dstack_protocol::roster::Roster;
-use dstack_raft::Transport;
 use tracing::info;
 
 use crate::member::Member;
@@ -24,7 +23,7 @@ const REQUESTS_MIN: u64 = 20;
 const LEAD_MIN: u64 = 2;
 const HANDOVER: Duration = Duration::from_secs(3);
 
-pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
+pub(crate) async fn run(member: Arc<Member>) {
     loop {
         let (leadership, before) = (member.raft.status().leadership, member.reachability.requests());
         tokio::time::sleep(WINDOW).await;

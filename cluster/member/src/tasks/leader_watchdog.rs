@@ -15,7 +15,6 @@ use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::governance::Entry;
 use dstack_protocol::limits::BEACON_EVERY_MS;
 use dstack_protocol::{Refusal, RefusalCode, Seat};
-use dstack_raft::Transport;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
@@ -38,7 +37,7 @@ const ACTIVATION_LATE: Duration = Duration::from_secs(20);
 /// Followers take turns by their seats: one of them is enough.
 const TURN: Duration = Duration::from_secs(3);
 
-impl<T: Transport> Member<T> {
+impl Member {
     /// Records an entry of the operators.
     ///
     /// # Errors
@@ -133,7 +132,7 @@ impl Duties {
 
 /// Proposes the overdue beacons and activations that the leader omits. Without beacons no holder releases a key, and without activations no
 /// timelocked action takes effect.
-pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
+pub(crate) async fn run(member: Arc<Member>) {
     let turn = TURN * u32::from(member.seat.0);
     let mut duties = Duties::of(None);
     loop {
@@ -166,7 +165,7 @@ pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
     }
 }
 
-async fn advance_log_time<T: Transport>(member: &Member<T>) -> Result<(), Refusal> {
+async fn advance_log_time(member: &Member) -> Result<(), Refusal> {
     let (leader, before) = (member.raft.leader(), read(&*member.log, |state| state.log_time)?);
     let has_reached = |time| read(&*member.log, |state| state.log_time.plus_ms(BEACON_TOLERANCE_MS) >= time).unwrap_or(true);
     match member.beacons.make().await {
@@ -182,7 +181,7 @@ async fn advance_log_time<T: Transport>(member: &Member<T>) -> Result<(), Refusa
     }
 }
 
-async fn activate<T: Transport>(member: &Member<T>, action_id: [u8; 16]) -> Result<(), Refusal> {
+async fn activate(member: &Member, action_id: [u8; 16]) -> Result<(), Refusal> {
     let entry = member.timelocks.activation(action_id).await?;
     member.insist(Command::Governance(entry.clone()), || member.check_entry(&entry).is_err()).await.map(drop)
 }

@@ -19,7 +19,7 @@ mod upgrade;
 
 use std::sync::Arc;
 
-use dstack_raft::Transport;
+use dstack_actors::ports::Later;
 use tokio::task::JoinSet;
 
 use crate::member::Member;
@@ -29,7 +29,7 @@ use crate::observer::Effects;
 ///
 /// The member asks for its seat only after `permit` has completed.
 #[must_use]
-pub fn spawn<T: Transport>(member: &Arc<Member<T>>, effects: Effects, permit: impl Future<Output = ()> + Send + 'static) -> JoinSet<()> {
+pub fn spawn(member: &Arc<Member>, effects: Effects, permit: Later<()>) -> JoinSet<()> {
     let _runtime = member.runtime.enter();
     let mut tasks = JoinSet::new();
     tasks.spawn(Arc::clone(&member.reachability).run());

@@ -16,13 +16,12 @@ use std::time::Duration;
 use dstack_protocol::Seat;
 use dstack_protocol::codec::{DecodeError, Reader, Wire, Writer};
 use dstack_protocol::rpc::PATH_PEER_REACH;
-use dstack_raft::{RpcKind, Transport};
+use dstack_raft::{RaftHandle, RpcKind};
 use futures::future::join_all;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::known_seats::KnownSeats;
-use crate::observer::Raft;
 use crate::ports::Network;
 
 /// Probe interval while a peer is unreachable, and otherwise.
@@ -97,10 +96,10 @@ struct Seen {
     answer: Result<Answer, String>,
 }
 
-pub struct Reachability<T: Transport> {
+pub struct Reachability {
     known: Arc<KnownSeats>,
     peers: Arc<dyn Network>,
-    raft: Raft<T>,
+    raft: RaftHandle,
     seen: Mutex<BTreeMap<Seat, Seen>>,
     /// Only the latest suspicion is kept, so that at most one seat is banned.
     suspicion: Mutex<Option<(Seat, Instant)>>,
@@ -142,8 +141,8 @@ impl Reach {
     }
 }
 
-impl<T: Transport> Reachability<T> {
-    pub fn new(known: Arc<KnownSeats>, peers: Arc<dyn Network>, raft: Raft<T>) -> Arc<Self> {
+impl Reachability {
+    pub fn new(known: Arc<KnownSeats>, peers: Arc<dyn Network>, raft: RaftHandle) -> Arc<Self> {
         let (seen, suspicion, candidates, own_requests) = Default::default();
         Arc::new(Self { known, peers, raft, seen, suspicion, candidates, own_requests })
     }

@@ -15,7 +15,6 @@ use dstack_protocol::command::Command;
 use dstack_protocol::roster::Retirement;
 use dstack_protocol::rpc::PATH_PEER_RETIRE;
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire as _};
-use dstack_raft::Transport;
 use dstack_threshold::node_key::verify;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -34,7 +33,7 @@ const STALLED_PAUSE_MAX: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(crate) struct Absences(Mutex<BTreeMap<Seat, Instant>>);
 
-impl<T: Transport> Member<T> {
+impl Member {
     /// Calls `decide` with this node's view of the state and of the others.
     pub(crate) fn with_view<R>(&self, decide: impl FnOnce(&View<'_>) -> R) -> Result<R, Refusal> {
         let (configuration, mut answering) = (self.raft.configuration().0, self.reachability.answering(|_| true));
@@ -88,7 +87,7 @@ impl Learners {
     }
 }
 
-pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
+pub(crate) async fn run(member: Arc<Member>) {
     let (mut learners, mut failed) = (Learners::default(), None);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -124,7 +123,7 @@ pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
     }
 }
 
-async fn carry_out<T: Transport>(member: &Member<T>, act: &Act) -> Result<(), String> {
+async fn carry_out(member: &Member, act: &Act) -> Result<(), String> {
     let raft = &member.raft;
     match act {
         Act::AddLearner(seat) => raft.add_learner(*seat, PATIENCE).await.map_err(|error| error.to_string()),
@@ -140,7 +139,7 @@ async fn carry_out<T: Transport>(member: &Member<T>, act: &Act) -> Result<(), St
 }
 
 /// Collects the signatures of a quorum, and proposes the retirement.
-async fn retire<T: Transport>(member: &Member<T>, seat: Seat) -> Result<(), Refusal> {
+async fn retire(member: &Member, seat: Seat) -> Result<(), Refusal> {
     let due = read(&*member.log, |state| {
         Some((retirement::request(state, seat)?, view::signers(state)?, view::other_voters(state, member.seat)))
     })?;

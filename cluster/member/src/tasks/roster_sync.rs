@@ -11,7 +11,6 @@ use dstack_policy::directory::proof_of;
 use dstack_protocol::Wire as _;
 use dstack_protocol::roster::RosterProof;
 use dstack_protocol::rpc::PATH_PEER_ROSTER;
-use dstack_raft::Transport;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -23,7 +22,7 @@ const FETCH_EVERY: Duration = Duration::from_secs(2);
 /// Time behind one leader after which the state has every action that was activated.
 const CAUGHT_UP: Duration = Duration::from_secs(60);
 
-pub(crate) async fn follow_state<T: Transport>(member: Arc<Member<T>>) {
+pub(crate) async fn follow_state(member: Arc<Member>) {
     let (mut adopted, mut stored) = ((RosterProof::default(), false), member.known.get().directory().proof());
     let (mut followed_since, mut standing) = (Instant::now(), None);
     loop {
@@ -55,7 +54,7 @@ pub(crate) async fn follow_state<T: Transport>(member: Arc<Member<T>>) {
     }
 }
 
-pub(crate) async fn ask_peers<T: Transport>(member: Arc<Member<T>>) {
+pub(crate) async fn ask_peers(member: Arc<Member>) {
     let mut has_warned = false;
     loop {
         let known = member.known.get();

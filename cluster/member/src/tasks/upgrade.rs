@@ -10,7 +10,6 @@ use dstack_ledger::commands::upgrade;
 use dstack_ledger::view;
 use dstack_protocol::command::Command;
 use dstack_protocol::state::State;
-use dstack_raft::Transport;
 use tracing::info;
 
 use crate::member::Member;
@@ -18,7 +17,7 @@ use crate::member::Member;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PATIENCE: Duration = Duration::from_secs(5);
 
-pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
+pub(crate) async fn run(member: Arc<Member>) {
     let mut known = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -33,7 +32,7 @@ pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
     }
 }
 
-fn next<T: Transport>(member: &Member<T>, state: &State, leads: bool) -> Option<Command> {
+fn next(member: &Member, state: &State, leads: bool) -> Option<Command> {
     let own = state.seats.get(&member.seat).filter(|row| row.node_key == member.node_key.public());
     let index = own.map(|row| row.index).filter(|index| view::node_in_force(state, *index))?;
     let Some(mut support) = upgrade::statement_due(state, index, member.newest_format) else {

@@ -368,7 +368,7 @@ async fn a_node_that_was_away_asks_for_what_it_lacks() {
 fn received(w: &World, change: impl FnOnce(&mut dstack_protocol::state::State)) -> KmsMachine {
     let mut state = w.cluster.log.read(Clone::clone);
     change(&mut state);
-    dstack_ledger::Machine::restored(&KmsMachine::new(Arc::clone(&w.cluster.definition)), &state.to_bytes()).unwrap()
+    KmsMachine::new(Arc::clone(&w.cluster.definition)).restored(&state.to_bytes()).unwrap()
 }
 
 #[tokio::test(start_paused = true)]

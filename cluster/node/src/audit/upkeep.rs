@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use dstack_actors::ports::read;
 use dstack_audit::Frontier;
 use dstack_ledger::{Formation, view};
+use dstack_member::Member;
 use dstack_protocol::state::State;
 use dstack_storage::{FreeSpace, SegmentConfig};
 use tracing::{error, info, warn};
@@ -14,7 +15,6 @@ use tracing::{error, info, warn};
 use super::files::AuditFiles;
 use super::forecast::{Forecast, Sample};
 use super::pruning;
-use crate::services::Member;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);

@@ -8,7 +8,7 @@ use dstack_actors::share_holder::ShareHolderPool;
 use dstack_actors::verifier::VerifierPool;
 use dstack_audit::Frontier;
 use dstack_authority::Authority;
-use dstack_member::{ActorParts, Actors};
+use dstack_member::{ActorParts, Actors, Member};
 use dstack_protocol::{Refusal, RefusalCode};
 use dstack_raft::audit_log::AuditLog;
 
@@ -22,7 +22,7 @@ use crate::features::Feature;
 use crate::limits::disk_reads::DiskReads;
 use crate::limits::rates::{AppBudget, Budget};
 use crate::limits::reads::Reads;
-use crate::services::{Member, Rejoining, Services};
+use crate::services::{Rejoining, Services};
 
 /// The device, keys and shares, which survive when a node sets its log aside.
 pub(super) struct Kept {

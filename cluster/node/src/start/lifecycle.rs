@@ -9,7 +9,7 @@ use dstack_actors::ports::{Now, read};
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_ledger::ClusterDefinition;
 use dstack_member::known_seats::ROSTER_FILE;
-use dstack_member::{Parts, joining, leaving};
+use dstack_member::{Member, Parts, joining, leaving};
 use dstack_protocol::RootTag;
 use dstack_protocol::upgrade::Format;
 use dstack_ratls::peer_client::{PeerDialer, PeerLimits, system_lookup};
@@ -37,7 +37,7 @@ use crate::adapters::trust::Trust;
 use crate::audit::upkeep::Upkeep;
 use crate::config::Config;
 use crate::dstack::{By, Consent};
-use crate::services::{Member, Services};
+use crate::services::Services;
 use crate::tasks::peer_addresses::PeerAddresses;
 use crate::tasks::roster_file;
 use crate::{api, dstack};
@@ -172,7 +172,7 @@ async fn live(
         // Without a sealing key, a restart cannot replay the Raft log.
         sink: Box::new(if identity.record_key.is_some() { audit.deferring() } else { audit.clone() }),
         files: Arc::new(DataFolder(config.data_dir.clone())),
-        transport: Arc::clone(&peers.raft),
+        transport: peers.raft.clone(),
         network: Arc::clone(&peers) as _,
         evidence: Arc::clone(&evidence),
         verifier: Arc::new(trust.clone()),
@@ -249,7 +249,7 @@ async fn live(
     if let Some(authority) = services.actors.holder.authority() {
         runtime.spawn(authority.clone().watch());
     }
-    let mut tasks = dstack_member::tasks::spawn(&member, effects, dstack_listener.permit.clone().given());
+    let mut tasks = dstack_member::tasks::spawn(&member, effects, Box::pin(dstack_listener.permit.clone().given()));
     tasks.spawn_on(joining, &runtime);
     tasks.spawn_on(peer_addresses, &runtime);
     tasks.spawn_on(trim_heap(Arc::clone(&services.actors.holder)), &runtime);

@@ -2,20 +2,16 @@
 
 use std::time::Duration;
 
-use dstack_ledger::Machine;
 use dstack_protocol::Seat;
 use tokio::time::Instant;
 
 use super::{RaftHandle, elapsed_ms, wire_ms};
-use crate::{
-    contract::AppliedObserver,
-    transport::{RpcKind, Transport, TransportError},
-};
+use crate::transport::{RpcKind, TransportError};
 
 /// Time that a replaced leader still has to answer. One that handed over learns the outcome from its successor within a round trip or two.
 const REPLACED_PATIENCE: Duration = Duration::from_millis(500);
 
-impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
+impl RaftHandle {
     pub(super) async fn call(&self, to: Seat, kind: RpcKind, body: Vec<u8>, patience: Duration) -> Result<Vec<u8>, TransportError> {
         let answer = tokio::time::timeout(patience, self.shared.transport.call(to, kind, body, patience)).await;
         answer.unwrap_or(Err(TransportError::Timeout { to: to.0, timeout_ms: u64::from(wire_ms(patience)) }))

@@ -10,16 +10,14 @@ use std::{
     time::Duration,
 };
 
-use dstack_ledger::Machine;
 use openraft::{async_runtime::watch::WatchReceiver as _, raft::TransferLeaderRequest};
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use super::{RaftHandle, Shared};
 use crate::{
-    contract::AppliedObserver,
     rpc,
-    transport::{RpcKind, Transport, TransportError},
+    transport::{RpcKind, TransportError},
     types::{Vote, seat_of},
 };
 
@@ -30,7 +28,7 @@ const STAGGER: Duration = Duration::from_millis(30);
 /// Time that a node leaves to a candidate to whom it has granted a pre-vote. Two elections at once would cost a second.
 const RIGHT_OF_WAY: Duration = Duration::from_millis(150);
 
-impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
+impl RaftHandle {
     /// Allows or forbids this node to stand for election.
     pub(super) fn may_stand(&self, stands: bool) {
         let stands = stands && !self.shared.is_retired.load(Ordering::SeqCst);
@@ -54,7 +52,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     }
 
     /// Asks for pre-votes until a leader is heard, or until `vote` changes because some node's election has begun.
-    async fn campaign(shared: Weak<Shared<M, O, T>>, vote: Vote) {
+    async fn campaign(shared: Weak<Shared>, vote: Vote) {
         let upgrade = || shared.upgrade().map(|shared| Self { shared });
         let rank = upgrade().and_then(|this| this.status().voters.into_iter().position(|voter| voter == this.seat()));
         let Some(rank) = rank.and_then(|rank| u32::try_from(rank).ok()) else { return };
@@ -71,7 +69,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     }
 
     /// Calls a leader whose heartbeat is overdue, and ends its lease if nothing listens there.
-    pub(super) async fn watch_leader(shared: Weak<Shared<M, O, T>>, heartbeat: Duration, lease: Duration) {
+    pub(super) async fn watch_leader(shared: Weak<Shared>, heartbeat: Duration, lease: Duration) {
         let overdue = heartbeat * 3 / 2;
         let (mut pause, mut ended) = (overdue, None);
         loop {

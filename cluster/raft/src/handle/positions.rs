@@ -14,14 +14,11 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::{RETRY_PAUSE, RaftHandle, stopped};
-use dstack_ledger::Machine;
-
 use crate::{
-    contract::AppliedObserver,
     error::{ReadError, Stopped},
     guard::Abstention,
     rpc,
-    transport::{RpcKind, Transport},
+    transport::RpcKind,
     types::vote_for_nobody,
     vote_recovery::{self, Confirmation, Electorate, Floor, Poll, Position, RecordState},
 };
@@ -35,7 +32,7 @@ pub trait Restart: Sync {
     fn waits(&self, reason: String);
 }
 
-impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
+impl RaftHandle {
     /// Last log index of each of `others` that answers.
     pub async fn last_indices(&self, others: impl IntoIterator<Item = Seat>) -> Vec<u64> {
         self.positions(others).await.into_values().filter_map(|position| position.last_index).collect()

@@ -1,4 +1,4 @@
-//! Software TEE, served by a testkit process over a Unix socket.
+//! Software TEE, served by the emulator over a Unix socket.
 //!
 //! Owns: the protocol and its client.
 //! Never: links the server or holds the key of a software root.

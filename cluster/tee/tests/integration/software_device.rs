@@ -1,4 +1,4 @@
-//! Tests of the software device client against the testkit's server and the production verifier.
+//! Tests of the software device client against the emulator's server and the production verifier.
 
 use dstack_attest::wire::{Attestation, EventVersion, PlatformEvidence, RuntimeEvent, TdxEvent};
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifiedIdentity, VerifyContext, verify};

@@ -7,7 +7,7 @@ use clap::Parser as _;
 use dstack_attest::{TcbPolicy, TrustRoots};
 use dstack_emulator::{Host, Machine, Measured, SoftwareRoots};
 use dstack_ledger::commands::ceremony::opening;
-use dstack_ledger::{ClusterDefinition, KmsMachine, Machine as _, custodian, recovery};
+use dstack_ledger::{ClusterDefinition, KmsMachine, custodian, recovery};
 use dstack_protocol::binding::{self, JoinBinding};
 use dstack_protocol::ceremony::{CeremonyKind, JoinBody, MessageKind};
 use dstack_protocol::command::{Command, CommandAnswer};

@@ -20,7 +20,7 @@ fn evidence_of_the_kernels_files_verifies() {
     assert_eq!((identity.platform(), identity.report_data()), (Platform::Tdx, &[7; 64]));
     assert_eq!(identity.measurement(), device.describe().unwrap().measurement);
     assert_eq!(identity.measurement()[192..], [0; 32], "a node has no compose hash");
-    assert!(identity.software_root(), "the root is the testkit's");
+    assert!(identity.software_root(), "the root is the emulator's");
     assert!(device.platform_key(b"shares").unwrap().is_none(), "a plain TD seals nothing");
     let boot = Boot { compose: dstack_tee::software::protocol::HexBytes(vec![]), app_id: None, instance_seed: None, key_provider: None };
     assert_eq!(device.boot_app(boot), Err(TeeError::NoGuests));

@@ -16,7 +16,7 @@ use dstack_protocol::upgrade::Format;
 use dstack_protocol::{AppId, Generation, NodeIndex, RefusalCode, UnixMillis, Wire};
 use dstack_secret::Secret;
 
-use crate::{ClusterDefinition, Effect, KmsMachine, Machine};
+use crate::{ClusterDefinition, Effect, KmsMachine};
 
 const NOW_S: u64 = 1_800_000_000;
 const DAY_S: u64 = 86_400;

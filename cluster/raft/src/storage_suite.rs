@@ -3,9 +3,13 @@
 //! The suite begins some logs at an index above 1, which no running node does: our store refuses that as a gap. [`Gapless`] purges
 //! up to there first, so that the suite's further expectations can be checked.
 
-use std::{io, ops::RangeBounds, sync::Arc};
+use std::{io, ops::RangeBounds, sync::Arc, time::Duration};
 
-use dstack_storage::EngineKind;
+use dstack_ledger::{ClusterDefinition, Effect, KmsMachine, Leaf};
+use dstack_protocol::{Wire as _, command::Command};
+use dstack_secret::Secret;
+use dstack_storage::{EngineKind, LogStore, LogWriter, RecordKey, StoreConfig};
+use dstack_test_keys::genesis;
 use openraft::{
     LogState, RaftLogReader, StorageError,
     storage::{IOFlushed, RaftLogStorage},
@@ -13,12 +17,11 @@ use openraft::{
 };
 use tempfile::TempDir;
 
-use super::{RecordingSink, open_store, start_writer};
 use crate::{
-    NoObserver,
+    AppliedAt, AppliedObserver, LeafSink,
     apply::{State, StateMachine},
     disk::{Disk, LogStorage},
-    tests::toy::Toy,
+    leaf_writer::LeafWriter,
     types::{Entry, LogId, TypeConfig, Vote},
 };
 
@@ -90,19 +93,61 @@ impl RaftLogStorage<TypeConfig> for Gapless {
 
 struct Builder(EngineKind);
 
-impl StoreBuilder<TypeConfig, Gapless, StateMachine<Toy, NoObserver>, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, Gapless, StateMachine<Toy, NoObserver>), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, Gapless, StateMachine, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, Gapless, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
-        let disk = Disk::open(start_writer(open_store(self.0, dir.path()))).unwrap();
-        let state = Arc::new(State::new(Toy { checkpoint_everywhere: true, ..Toy::default() }));
-        let sink = crate::leaf_writer::LeafWriter::new(Box::new(RecordingSink::default()), disk.clone());
+        let key = RecordKey::new(Secret::take(&mut [9; 32]));
+        let disk = Disk::open(start_writer(LogStore::open(&StoreConfig::new(self.0, dir.path()), &key).unwrap())).unwrap();
+        let state = Arc::new(State::new(machine_at_a_checkpoint()));
+        let sink = LeafWriter::new(Box::new(Discard), disk.clone());
         let log = LogStorage::new(disk.clone(), state.watch_applied());
-        Ok((dir, Gapless(log), StateMachine::new(state, disk, sink, Arc::new(NoObserver))))
+        Ok((dir, Gapless(log), StateMachine::new(state, disk, sink, Arc::new(Discard))))
     }
 }
 
+/// The suite takes snapshots anywhere. It applies no command, so a machine that is at a checkpoint stays there.
+fn machine_at_a_checkpoint() -> KmsMachine {
+    let definition = Arc::new(ClusterDefinition::new(&genesis::document(3).encode(), genesis::COLLATERAL).unwrap());
+    let mut machine = KmsMachine::new(Arc::clone(&definition));
+    machine.apply(&definition.command().encode());
+    machine.apply(&Command::Checkpoint.encode());
+    machine
+}
+
+/// A writer whose flushes run in a task, because the paused clock would jump while a thread works.
+fn start_writer(store: LogStore) -> Arc<LogWriter> {
+    let (writer, worker) = LogWriter::stepped(Arc::new(store), 1024);
+    let writer = Arc::new(writer);
+    let in_use = Arc::downgrade(&writer);
+    tokio::spawn(async move {
+        while in_use.strong_count() > 0 {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+            while worker.turn() {}
+        }
+    });
+    writer
+}
+
+struct Discard;
+
+impl LeafSink for Discard {
+    fn append(&mut self, _leaves: &[Leaf]) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn skip_to(&mut self, _size: u64) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl AppliedObserver for Discard {
+    fn applied(&self, _at: AppliedAt, _effects: Vec<Effect>) {}
+
+    fn restored(&self, _index: u64) {}
+}
+
 async fn passes(engine: EngineKind) {
-    Suite::<TypeConfig, Gapless, StateMachine<Toy, NoObserver>, Builder, TempDir>::test_all(Builder(engine)).await.unwrap();
+    Suite::<TypeConfig, Gapless, StateMachine, Builder, TempDir>::test_all(Builder(engine)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
