@@ -39,7 +39,7 @@ pub(crate) fn selected(shell: &Shell, with_system: bool, packages: &[String], fi
     setup::for_tests(shell, with_system)?;
     let mut nextest = nextest(shell)?;
     if with_system {
-        nextest.arg("--ignore-default-filter").envs(prepare_system(shell)?);
+        nextest.args(["--profile", "system", "--ignore-default-filter"]).envs(prepare_system(shell)?);
     }
     if packages.is_empty() || start_programs(shell, packages)? {
         // With `--package`, cargo would build the programs again with other features, and replace those that the tests start.

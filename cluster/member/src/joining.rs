@@ -19,8 +19,8 @@ use crate::member::Member;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FirstRun(pub bool);
 
-/// Lets the member vote and serve once the other seats have confirmed its position. Helps to form a new cluster. Returns once
-/// the member also holds its seat.
+/// Lets the member vote and serve once the other seats have confirmed its position. Helps to form a new cluster. It then goes
+/// on watching the claim to the seat, until the node stops.
 ///
 /// `unconfirmed` is `None` if the store holds confirmed records. `record_confirmed` must note durably that this node takes part; it is called
 /// before the first vote.
@@ -33,9 +33,8 @@ pub async fn join(
     record_confirmed: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     // The claim is checked first, so a node that would take its seat from a share on another disk ends before its first vote. That disk
-    // has a record of votes, and must be able to come back. The check goes on after the vote, because the Admit of an earlier key may
-    // still win an empty seat.
-    let claim = member.claimant.check_until_held(&*member.log);
+    // has a record of votes, and must be able to come back.
+    let claim = member.claimant.watch(&*member.log);
     tokio::try_join!(biased; claim, confirm_and_vote(member, unconfirmed, record_confirmed)).map(drop)
 }
 

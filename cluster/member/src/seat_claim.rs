@@ -119,18 +119,19 @@ impl Claimant {
         Ok(())
     }
 
-    /// Checks the claim after each applied entry, until this key holds the seat. From then on no share can be at stake.
+    /// Checks the claim after each applied entry, until the node stops.
+    ///
+    /// No claim is final. The Admit of an earlier key may still win an empty seat, and a state that shows this key in the seat may be a
+    /// forged one that a snapshot replaces.
     ///
     /// # Errors
     /// As [`Claimant::check`].
-    pub async fn check_until_held(&self, log: &dyn Log) -> anyhow::Result<()> {
+    pub async fn watch(&self, log: &dyn Log) -> anyhow::Result<()> {
         let mut applied = log.applied();
         loop {
             applied.mark_unchanged();
             self.check(log)?;
-            let is_held = read(log, |state| self.claim(state)) == Ok(Claim::Held);
-            // The watch closes when the node stops.
-            if is_held || applied.changed().await.is_err() {
+            if applied.changed().await.is_err() {
                 return Ok(());
             }
         }
