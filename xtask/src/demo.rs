@@ -40,7 +40,7 @@ fn main_story(shell: &Shell, keep: bool) -> anyhow::Result<Command> {
     setup::for_demo(shell)?;
 
     eprintln!("demo, step 2 of 3: building the node, the agent, the guest's utility, the CLI and the emulator");
-    announce(9);
+    announce(6);
     let mut build = shell.cargo(&["build", "--locked", "--profile", "demo", "--bins", "--no-default-features", "--features", FEATURES]);
     build.args(PACKAGES.iter().flat_map(|package| ["--package", package]));
     shell.run(build)?;
@@ -62,15 +62,15 @@ fn longer_story(shell: &Shell, story: Story) -> anyhow::Result<Command> {
     let mut command = shell.command(shell.target().join("debug/dstack-testkit"), &[]);
     match story {
         Story::Clouds => {
-            announce(19);
+            announce(11);
             command.args(["clouds", "--kit"]).arg(tee::parts_of_images(shell)?);
         }
         Story::Life => {
-            announce(16);
+            announce(9);
             command.args(["life", "--examples", "examples"]);
         }
         Story::Years => {
-            announce(22);
+            announce(12);
             command.args(["years", "--examples", "examples"]);
             if let Some(folder) = last_release::build(shell)? {
                 command.arg("--last-release").arg(folder.join("dstack-kms"));
@@ -81,7 +81,7 @@ fn longer_story(shell: &Shell, story: Story) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// Says how long a build from nothing takes. The figures are of the slowest machine that we know (ADR 0061).
+/// Says how long a build from nothing takes. That of the main story is measured, and the others are sums of parts (ADR 0061).
 fn announce(minutes: u32) {
-    eprintln!("The first build takes about {minutes} minutes on two cores of a 2 GHz Xeon, and less on a newer or larger machine.");
+    eprintln!("The first build takes about {minutes} minutes on two recent cores, and up to twice as long on older ones.");
 }
