@@ -40,7 +40,7 @@ fn main_story(shell: &Shell, keep: bool) -> anyhow::Result<Command> {
     setup::for_demo(shell)?;
 
     eprintln!("demo, step 2 of 3: building the node, the agent, the guest's utility, the CLI and the emulator");
-    announce(6);
+    announce(4);
     let mut build = shell.cargo(&["build", "--locked", "--profile", "demo", "--bins", "--no-default-features", "--features", FEATURES]);
     build.args(PACKAGES.iter().flat_map(|package| ["--package", package]));
     shell.run(build)?;
