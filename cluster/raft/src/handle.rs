@@ -187,6 +187,7 @@ impl RaftHandle {
     /// # Errors
     /// [`Refused`]: the RPC had no effect; send its code to the peer.
     pub fn handle<'a>(&'a self, kind: RpcKind, peer: Seat, bytes: &'a [u8]) -> BoxFuture<'a, Result<Vec<u8>, Refused>> {
+        // Boxed for the same reason as `start`.
         Box::pin(self.serve(kind, peer, bytes))
     }
 

@@ -257,7 +257,7 @@ pub(super) async fn k3_a_vote_that_a_peer_only_reports_elects_nobody(world: Worl
         assert_eq!(refused, Err(Refused::Unelected { leader: C.0.into(), term: claimed.term, behind: 1 }));
         drop(faults);
         forger.goes_on().await;
-        // A leader believes only one such report of a peer in this time.
+        // After such a report a leader ignores the peer's next ones for a while.
         sleep(PATIENCE_MS).await;
     }
 }
