@@ -21,6 +21,8 @@ pub struct Machine {
     pub kind: MachineKind,
     /// Whether it has a measurement-bound key.
     pub platform_key: bool,
+    /// Whether its measurement is the same whatever program runs on it.
+    pub fixed_measurement: bool,
 }
 
 /// A served set of machines.
@@ -46,10 +48,11 @@ impl Device {
         }
         let mut command = Command::new(&program);
         command.args(["tee", "--with-parent", "--dir"]).arg(&roots);
-        for Machine { name, kind, platform_key } in machines {
+        for Machine { name, kind, platform_key, fixed_measurement } in machines {
             let socket = dir.join(format!("{name}.sock"));
             let key = if *platform_key { "" } else { ",platform-key=none" };
-            command.arg("--machine").arg(format!("{name}={},platform={}{key}", socket.display(), kind.name()));
+            let booted = if *fixed_measurement { format!(",booted={}", "11".repeat(4 * 48)) } else { String::new() };
+            command.arg("--machine").arg(format!("{name}={},platform={}{key}{booted}", socket.display(), kind.name()));
         }
         let log = dir.join(format!("{name}.log"));
         std::fs::write(&log, "").map_err(|error| ClusterError::file(&log, error))?;

@@ -106,9 +106,19 @@ impl Cluster {
             }
             nodes.push(if spec.dstack { node.serving_dstack(free_port()?) } else { node });
         }
-        let of_node = |node: &Node| Machine { name: node.name(), kind: spec.kind, platform_key: spec.platform_key };
+        let of_node = |node: &Node| Machine {
+            name: node.name(),
+            kind: spec.kind,
+            platform_key: spec.platform_key,
+            fixed_measurement: spec.fixed_measurement,
+        };
         let mut machines: Vec<Machine> = nodes.iter().map(of_node).collect();
-        machines.extend(spec.guests.iter().cloned().map(|(name, kind)| Machine { name, kind, platform_key: true }));
+        machines.extend(spec.guests.iter().cloned().map(|(name, kind)| Machine {
+            name,
+            kind,
+            platform_key: true,
+            fixed_measurement: false,
+        }));
         let device = Device::start(&binaries, &dir, &machines)?;
         let operators = plan::operators(&binaries, &dir, spec.operators)?;
         let (genesis, cluster_id) = plan::genesis(&binaries, &dir, spec, &device, &nodes, &operators)?;
@@ -251,6 +261,20 @@ impl Cluster {
         until("all holders to know the same apps", FORMING, || match Vec::from_iter(self.nodes.iter().filter_map(apps)) {
             counts if counts.iter().min() == counts.iter().max() => Ok(()),
             counts => Err(ClusterError::unexpected("the nodes", format!("{counts:?} apps"))),
+        })
+    }
+
+    /// Waits until every running node knows an env public key of each app. It is computed a moment after the registration, or a minute
+    /// later if the node that was named for it has stopped.
+    pub fn wait_for_env_keys(&mut self) -> Result<(), ClusterError> {
+        until("the env keys of all apps", 3 * FORMING, || {
+            self.nodes.iter_mut().filter(|node| node.pid().is_some()).try_for_each(|node| {
+                let status = node.status()?;
+                match ["/state/env_keys", "/state/apps"].map(|field| status.pointer(field).and_then(Value::as_u64)) {
+                    [Some(keys), Some(apps)] if keys >= apps => Ok(()),
+                    [keys, apps] => Err(ClusterError::unexpected(node.name(), format!("{keys:?} env keys of {apps:?} apps"))),
+                }
+            })
         })
     }
 

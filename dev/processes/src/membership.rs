@@ -26,7 +26,7 @@ impl Cluster {
         let mut node = Node::new(seat, ports, last.program.clone(), last.environment.clone(), self.dir.clone());
         node.address.set_ip(self.spec.node_ip.into());
         let node = if self.spec.dstack { node.serving_dstack(free_port()?) } else { node };
-        let machine = Machine { name: node.name(), kind: self.spec.kind, platform_key };
+        let machine = Machine { name: node.name(), kind: self.spec.kind, platform_key, fixed_measurement: self.spec.fixed_measurement };
         self.later_devices.push(Device::start_as(&format!("device-{seat}"), &self.binaries, &self.dir, &[machine])?);
         self.configure(&node)?;
         self.nodes.push(node);

@@ -40,8 +40,14 @@ pub(crate) fn genesis(
     operators: &[Operator],
 ) -> Result<(PathBuf, String), ClusterError> {
     let programs: BTreeSet<&Path> = nodes.iter().map(|node| node.program.as_path()).collect();
-    let measurements =
-        programs.into_iter().map(|program| measure_executable(binaries, spec.kind, program)).collect::<Result<Vec<_>, _>>()?;
+    let measurements = if spec.fixed_measurement {
+        let out = run(Command::new(binaries.path("dstack-emulator")?).args(["describe", "--socket"]).arg(device.socket("node-1")))?;
+        let described = serde_json::from_str::<serde_json::Value>(&out).unwrap_or_default();
+        let measurement = described.get("measurement").and_then(serde_json::Value::as_str);
+        vec![measurement.ok_or_else(|| ClusterError::unexpected("describe", &out))?.to_owned()]
+    } else {
+        programs.into_iter().map(|program| measure_executable(binaries, spec.kind, program)).collect::<Result<Vec<_>, _>>()?
+    };
     let plan = dir.join("plan.toml");
     std::fs::write(&plan, plan_text(spec, device, nodes, operators, &measurements)?).map_err(|error| ClusterError::file(&plan, error))?;
     let folder = dir.join("cluster");

@@ -43,6 +43,8 @@ pub struct ClusterSpec {
     pub kind: MachineKind,
     /// Whether the machines of nodes have a measurement-bound key; without one a node keeps everything in memory.
     pub platform_key: bool,
+    /// Whether nodes have one measurement whatever their build, so that a committed backup can allow the builds to come.
+    pub fixed_measurement: bool,
     /// Storage engine.
     pub engine: &'static str,
     /// Operators; each gets a key file.
@@ -111,6 +113,7 @@ impl Default for ClusterSpec {
             nodes: 3,
             kind: MachineKind::Tdx,
             platform_key: true,
+            fixed_measurement: false,
             engine: "redb",
             operators: 2,
             approvals: 1,

@@ -206,6 +206,8 @@ pub fn instance<'a>(app: &'a App, name: &'a str) -> AgentSpec<'a> {
 
 /// The environment by which `dstack`, dstack's SDKs and the documented commands find the cluster and the agent.
 pub fn variables(cluster: &mut Cluster, app: &App, agent: &Agent) -> anyhow::Result<Vec<(&'static str, String)>> {
+    // Whoever gets these variables may ask for the app's env public key at once.
+    cluster.wait_for_env_keys()?;
     let text = |path: &Path| path.display().to_string();
     let admin_urls: Vec<String> = cluster.nodes().iter().map(|node| format!("http://{}", node.admin)).collect();
     let dstack_urls = cluster.dstack_urls();

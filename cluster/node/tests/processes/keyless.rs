@@ -48,6 +48,7 @@ fn a_node_without_a_platform_key_starts_empty_and_votes_only_after_its_peers_con
     // The repair needs fresh evidence of all three nodes, so it waits while one cannot reconnect to its device.
     cluster.device.process().kill();
     let machines = ["node-1", "node-2", "node-3", "web"].map(|name| Machine {
+        fixed_measurement: false,
         name: name.to_owned(),
         kind: MachineKind::Tdx,
         platform_key: name == "web",
