@@ -66,6 +66,14 @@ groups:
         annotations:
           summary: "Too few holders of {{ $labels.job }} confirmed a new epoch, so refreshes pause."
           remedy: "Read the logs of the nodes that `/status` lists in `resharing.not_live`."
+      - alert: KmsOldSharesSuffice
+        expr: "max by (job) (kms_node_alarm{alarm=\"OLD_SHARES_SUFFICE\"}) == 1"
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Enough holders of one past epoch of {{ $labels.job }} to give the roots have not reported an erasure."
+          remedy: "Make sure that their VMs have ended, or replace the roots."
       - alert: KmsRefreshOverdue
         expr: "max by (job) (kms_node_alarm{alarm=\"REFRESH_OVERDUE\"}) == 1"
         for: 10m
@@ -96,7 +104,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The nodes of {{ $labels.job }} run different releases, so no collateral is pinned."
+          summary: "The nodes of {{ $labels.job }} run different releases, so no collateral can be imported."
           remedy: "Finish the upgrade, or go back on the updated nodes."
       - alert: KmsNoBackup
         expr: "max by (job) (kms_node_backup_counts) == 0"

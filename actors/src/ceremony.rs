@@ -27,7 +27,7 @@ use self::observation::{Progress, observe};
 use self::outbox::Outbox;
 #[cfg(feature = "insecure-test-export")]
 pub use self::parts::Export;
-pub use self::parts::{Parts, ShareFiles, ShareTrust, Sharing, SilentSeats};
+pub use self::parts::{Parts, SaveTrust, ShareFiles, SilentSeats};
 use self::shares::Shares;
 use crate::ports::read;
 

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dstack_attest::VerifiedIdentity;
+use dstack_guard::PartialPermit;
 use dstack_policy::Permit;
 use dstack_protocol::authorization::{KeyEpochs, LaunchTicket};
 use dstack_protocol::bounded::FifoMap;
@@ -21,7 +22,7 @@ use dstack_protocol::possession::GuestSignature;
 use dstack_protocol::release::{Ask, Go, KeyRequest, Mode, Out, ReleaseRequest, WANTS_CURRENT};
 use dstack_protocol::state::State;
 use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode, Wire as _, binding};
-use dstack_release::clearance::{Clearance, check_policy};
+use dstack_release::clearance::check_policy;
 use dstack_release::requester::expected_intent_id;
 use dstack_release::session::check_evidence_hash;
 use dstack_release::{AuthenticatedAsk, Possessed};
@@ -211,11 +212,11 @@ impl Holder {
             let places = Arc::clone(lock(&self.held).entry(from).or_insert_with(|| Arc::new(Semaphore::new(HELD_MAX))));
             let _place = places.try_acquire().ok()?;
             let pos = self.await_state(|state| state.intents.get(&intent_id).map(|row| row.pos)).await.ok()??;
-            let clearance = self.cleared(Go { intent_id, pos }).await.ok()?;
-            let encoded = match clearance.row().mode {
-                Mode::Client => self.with_record(self.shares.evaluate(clearance)).await.map(|out| out.encode()),
+            let permit = self.cleared(Go { intent_id, pos }).await.ok()?;
+            let encoded = match permit.clearance().row().mode {
+                Mode::Client => self.with_record(self.shares.evaluate(permit)).await.map(|out| out.encode()),
                 Mode::Legacy | Mode::Env => {
-                    self.with_record(self.shares.evaluate_unsealed(clearance, from, is_known)).await.map(|plain| plain.encode())
+                    self.with_record(self.shares.evaluate_unsealed(permit, from, is_known)).await.map(|plain| plain.encode())
                 }
             };
             if encoded.is_ok() {
@@ -252,12 +253,12 @@ impl Holder {
     ///
     /// # Errors
     /// As [`Self::ask`] and [`Self::go`].
-    pub async fn confirm(&self, ask: Ask, from: NodeIndex, sender: NodeIndex) -> Result<(), Refusal> {
+    pub async fn confirm(&self, ask: Ask, from: NodeIndex, sender: NodeIndex) -> Result<PartialPermit, Refusal> {
         let intent_id = expected_intent_id(&ask, from);
         let pos = read(&*self.log, |state| state.intents.get(&intent_id).map(|row| row.pos))?;
         let pos = pos.ok_or_else(|| Refusal::new(RefusalCode::IntentUnknown, "a committed intent", "none").retry_after(50))?;
         self.ask_via(ask, from, sender).await?;
-        self.cleared(Go { intent_id, pos }).await.map(drop)
+        self.cleared(Go { intent_id, pos }).await
     }
 
     /// Authenticates a request and checks it against the applied state.
@@ -377,13 +378,13 @@ impl Holder {
     }
 
     /// Authorizes a pending request against its committed row.
-    async fn cleared(&self, go: Go) -> Result<Clearance, Refusal> {
+    async fn cleared(&self, go: Go) -> Result<PartialPermit, Refusal> {
         let pending = lock(&self.pending).get(&go.intent_id).cloned();
         let Some(Pending { authenticated, identity, .. }) = pending else {
             return Err(Refusal::new(RefusalCode::IntentUnknown, "an ask before its go", "none").retry_after(50));
         };
         self.applied(go.pos).await?;
-        let clear = |permit: Option<&Permit>| self.policy.clear(&authenticated, &go, identity.as_deref(), permit);
+        let clear = |permit: Option<&Permit>| self.policy.clear(&self.shares, &authenticated, &go, identity.as_deref(), permit);
         self.permitted(authenticated.ask(), &identity, Origin::Recheck, clear).await
     }
 

@@ -8,14 +8,16 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use dstack_attest::VerifiedIdentity;
+use dstack_guard::PartialPermit;
 use dstack_policy::Permit;
 use dstack_protocol::release::{Ask, Go};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal};
-use dstack_release::clearance::{Clearance, HolderView, clear, precheck};
+use dstack_release::clearance::{HolderView, precheck};
 use dstack_release::{AuthenticatedAsk, Possessed};
 
 use crate::metrics;
 use crate::ports::{CertifiedHeads, Log, Now, read};
+use crate::share_holder::ShareHolderPool;
 use crate::tcb_warnings::{Subject, TcbWarnings};
 
 /// The sources from which a holder's view is built.
@@ -60,20 +62,21 @@ impl Policy {
         self.view(permit, |view| precheck(ask, from, identity, possessed, view))
     }
 
-    /// Authorizes a request against its committed row. `identity` and `permit` are as in [`Self::precheck`].
+    /// Asks the guard of `shares` about a request whose intent is committed. `identity` and `permit` are as in [`Self::precheck`].
     ///
     /// # Errors
     /// The first rule broken.
     pub fn clear(
         &self,
+        shares: &ShareHolderPool,
         authenticated: &AuthenticatedAsk,
         go: &Go,
         identity: Option<&VerifiedIdentity>,
         permit: Option<&Permit>,
-    ) -> Result<Clearance, Refusal> {
-        let clearance = self.view(permit, |view| clear(authenticated, go, identity, view))?;
-        let grant = clearance.grant();
+    ) -> Result<PartialPermit, Refusal> {
+        let partial = self.view(permit, |view| shares.guard().partial(authenticated, go, identity, view, self.log.received_size()))?;
+        let grant = partial.clearance().grant();
         self.tcb_warnings.note(Subject::App(grant.app_id()), grant.tcb_acceptance(), (self.now)());
-        Ok(clearance)
+        Ok(partial)
     }
 }

@@ -25,6 +25,9 @@ pub trait Log: Send + Sync {
     /// # Errors
     /// [`RefusalCode::Fork`] or [`RefusalCode::Internal`] once nothing may be decided from the state any more.
     fn show(&self, read: &mut dyn FnMut(Option<&State>)) -> Result<(), Refusal>;
+    /// The size of the last snapshot that the state was restored from, or 0. It takes no lock, so it may be called during [`Self::show`].
+    fn received_size(&self) -> u64;
+
     /// Changes with each applied command.
     fn applied(&self) -> watch::Receiver<u64>;
     /// Changes at least with each accepted command that is not a release. Tasks that search all apps wait for this.

@@ -1,30 +1,35 @@
 //! The actor that holds this node's shares.
 //!
-//! It evaluates cleared requests and seals the partials. Only the ceremony task also sees a share, in order to deal it.
+//! Every use of a share takes a permit of the [`Guard`], which lives here so that it lasts exactly as long as the shares. Only the
+//! ceremony task also sees a share, in order to seal and to install it.
 //!
 //! Owns: the shares of all epochs that are kept, in locked memory, and the threads that use those of the active epoch.
-//! Never: evaluates without a [`Clearance`], evaluates a point from outside, uses a share for another root (each has its own type).
+//! Never: uses a share without a permit, evaluates a point from outside, uses a share for another root (each has its own type).
 //! Source: threshold.md §0 "Roots", §1.2, §2.3.
 
 mod pairs;
 mod sign;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
 
 use actix::Message;
+use dstack_guard::{ConfirmationPermit, DealPermit, ErasurePermit, Guard, PartialPermit};
 use dstack_protocol::release::{Out, PartialPlain};
+use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, Refusal, RefusalCode, RootTag};
 use dstack_release::clearance::Clearance;
 use dstack_secret::{Locked, Secret};
 use dstack_threshold::answer::{AnswerContext, seal_partial};
+use dstack_threshold::dkg::RootRun;
+use dstack_threshold::possession;
 use dstack_threshold::prf::{Batch, Evaluation, HashedInputCache, PrfShare, evaluate, evaluate_unproven, plain_without_proof};
 use dstack_threshold::share::{CaShare, IdShare, RootShare, ShareId};
 
 pub use self::pairs::Pairs;
 use self::pairs::PairsInUse;
-pub use self::sign::{EcdsaRun, SharingId};
+pub use self::sign::EcdsaRun;
 use crate::mailbox::{Gate, of_mailbox};
 use crate::metrics;
 use crate::pool::{Pool, Serve};
@@ -55,14 +60,14 @@ struct ShareHolder {
 #[derive(Message)]
 #[rtype(result = "Result<Out, Refusal>")]
 struct Evaluate {
-    clearance: Clearance,
+    permit: PartialPermit,
 }
 
 /// Evaluates a cleared request that this node combines (legacy and env-key mode).
 #[derive(Message)]
 #[rtype(result = "Result<KeptPartial, Refusal>")]
 struct EvaluateOwn {
-    clearance: Clearance,
+    permit: PartialPermit,
     is_known: bool,
 }
 
@@ -70,7 +75,7 @@ struct EvaluateOwn {
 #[derive(Message)]
 #[rtype(result = "Result<PartialPlain, Refusal>")]
 struct EvaluateUnsealed {
-    clearance: Clearance,
+    permit: PartialPermit,
     is_known: bool,
 }
 
@@ -93,8 +98,9 @@ impl KeptPartial {
 impl Serve<Evaluate> for ShareHolder {
     fn serve(&mut self, message: Evaluate) -> Result<Out, Refusal> {
         let began = Instant::now();
-        let share = self.prf_share(&message.clearance)?;
-        let out = self.batch(&message.clearance).and_then(|batch| partial(&self.cluster_id, &share, &message.clearance, &batch));
+        let share = self.prf_share(message.permit.clearance())?;
+        let out =
+            self.batch(message.permit.clearance()).and_then(|batch| partial(&self.cluster_id, &share, message.permit.clearance(), &batch));
         metrics::stage("evaluate", began.elapsed());
         out
     }
@@ -103,12 +109,12 @@ impl Serve<Evaluate> for ShareHolder {
 impl Serve<EvaluateOwn> for ShareHolder {
     fn serve(&mut self, message: EvaluateOwn) -> Result<KeptPartial, Refusal> {
         let began = Instant::now();
-        let share = self.prf_share(&message.clearance)?;
-        let batch = self.batch(&message.clearance)?;
+        let share = self.prf_share(message.permit.clearance())?;
+        let batch = self.batch(message.permit.clearance())?;
         let own = if message.is_known {
             KeptPartial::Unproven(evaluate_unproven(&share, &batch), share.epoch())
         } else {
-            KeptPartial::Encoded(proven(&share, &message.clearance, &batch)?)
+            KeptPartial::Encoded(proven(&share, message.permit.clearance(), &batch)?)
         };
         metrics::stage("evaluate", began.elapsed());
         Ok(own)
@@ -116,10 +122,10 @@ impl Serve<EvaluateOwn> for ShareHolder {
 }
 
 impl Serve<EvaluateUnsealed> for ShareHolder {
-    fn serve(&mut self, EvaluateUnsealed { clearance, is_known }: EvaluateUnsealed) -> Result<PartialPlain, Refusal> {
-        let began = Instant::now();
-        let (share, batch) = (self.prf_share(&clearance)?, self.batch(&clearance)?);
-        let plain = if is_known { Ok(unproven(&share, &clearance, &batch)) } else { proven(&share, &clearance, &batch) };
+    fn serve(&mut self, EvaluateUnsealed { permit, is_known }: EvaluateUnsealed) -> Result<PartialPlain, Refusal> {
+        let (began, clearance) = (Instant::now(), permit.clearance());
+        let (share, batch) = (self.prf_share(clearance)?, self.batch(clearance)?);
+        let plain = if is_known { Ok(unproven(&share, clearance, &batch)) } else { proven(&share, clearance, &batch) };
         metrics::stage("evaluate", began.elapsed());
         plain
     }
@@ -184,7 +190,13 @@ pub struct ShareHolderPool {
     gate: Gate,
     shares: Slot,
     generation: Option<Generation>,
+    guard: Arc<RwLock<Guard>>,
+    /// Reads the last state of the present log, once the node has confirmed that log.
+    last_state: Arc<Mutex<Option<LastState>>>,
 }
+
+/// Returns the applied state, also after its log has stopped.
+pub type LastState = Box<dyn Fn() -> Option<State> + Send + Sync>;
 
 impl ShareHolderPool {
     /// Starts `threads` threads without any share. Must be called inside an actix system.
@@ -193,7 +205,52 @@ impl ShareHolderPool {
         let shares: Slot = Arc::default();
         let slot = Arc::clone(&shares);
         let pool = Pool::start(threads, move || ShareHolder { cluster_id, shares: Arc::clone(&slot), inputs: HashedInputCache::default() });
-        Self { pool, gate: Gate::new(NAME, capacity), shares, generation: None }
+        Self { pool, gate: Gate::new(NAME, capacity), shares, generation: None, guard: Arc::default(), last_state: Arc::default() }
+    }
+
+    /// The guard. A caller that also reads the state must lock that first.
+    pub fn guard(&self) -> RwLockReadGuard<'_, Guard> {
+        self.guard.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// As [`Self::guard`], to add to its knowledge.
+    pub fn guard_mut(&self) -> RwLockWriteGuard<'_, Guard> {
+        self.guard.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Stops the use of all shares because another log begins, and hands the last state of the previous one to the guard.
+    pub fn begin_log(&self) {
+        self.retire(|_, _| true);
+        let last_state = self.last_state.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let last = last_state.and_then(|read| read());
+        self.guard_mut().begin_log(last);
+    }
+
+    /// Has the guard remember the present log when the next one begins, however this one ends.
+    pub fn remember_log(&self, last_state: LastState) {
+        *self.last_state.lock().unwrap_or_else(PoisonError::into_inner) = Some(last_state);
+    }
+
+    /// Deals the share `id` in `run`. `None` unless the permit covers the run and that share is in use, and so belongs to its source.
+    pub(crate) fn deal(&self, permit: &DealPermit, run: &RootRun, id: ShareId, seed: Secret<64>) -> Option<Vec<u8>> {
+        let is_in_use = self.of(id.generation).in_use_of(run.root()) == Some(id);
+        let share = self.kept(run.root(), id).filter(|_| is_in_use && permit.covers(&run.inst()))?;
+        run.reshare(id.index, &share, seed)
+    }
+
+    /// Proves the permit's message with the share of each sharing in `state`, and returns this holder's index with the proofs.
+    ///
+    /// # Errors
+    /// [`RefusalCode::NotReady`] unless all those shares are in use.
+    pub fn prove(&self, permit: &ConfirmationPermit, state: &State) -> Result<(NodeIndex, Vec<u8>), Refusal> {
+        let mut proofs = Vec::new();
+        for ((generation, root), row) in &state.roots {
+            let id = self.of(*generation).in_use_of(*root).filter(|id| id.epoch == row.epoch).ok_or_else(no_share)?;
+            let share = self.kept(*root, id).ok_or_else(no_share)?;
+            let proof = possession::prove(*root, state.genesis.ca_algorithm, &share, permit.message(), &random_secret()?);
+            proofs.extend(proof.ok_or_else(no_share)?);
+        }
+        Ok((self.in_use().ok_or_else(no_share)?.index, proofs))
     }
 
     /// A handle to the shares and pairs of one generation.
@@ -261,9 +318,10 @@ impl ShareHolderPool {
         names.filter(|(_, of)| *of == root).map(|(epoch, _)| *epoch).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Wipes the shares of all epochs before `epoch` and of all generations before `oldest`, and the pairs of a generation that has no
+    /// Wipes the shares of all epochs and of all generations before those of the permit, and the pairs of a generation that has no
     /// others. One that is being used is wiped after that use.
-    pub(crate) fn erase_before(&self, epoch: Epoch, oldest: Generation) {
+    pub(crate) fn erase(&self, permit: ErasurePermit) {
+        let (epoch, oldest) = (permit.epoch(), permit.generation());
         writing(&self.shares).retain(|generation, shares| {
             shares.kept.retain(|(of, _), _| *of >= epoch);
             shares.prf.take_if(|share| share.epoch() < epoch);
@@ -293,30 +351,30 @@ impl ShareHolderPool {
     ///
     /// # Errors
     /// [`RefusalCode::NotReady`] without a share, [`RefusalCode::Overloaded`] at once when full.
-    pub async fn evaluate(&self, clearance: Clearance) -> Result<Out, Refusal> {
+    pub async fn evaluate(&self, permit: PartialPermit) -> Result<Out, Refusal> {
         let _place = self.gate.enter()?;
-        self.pool.send(Evaluate { clearance }).await.map_err(|error| of_mailbox(NAME, error))?
+        self.pool.send(Evaluate { permit }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 
     /// Evaluates a cleared request for node `to`, without sealing the partial. If `is_known`, the proof is omitted.
     ///
     /// # Errors
     /// As [`Self::evaluate`], and [`RefusalCode::NotTheCoordinator`] unless the committed intent names `to` as the node that combines.
-    pub(crate) async fn evaluate_unsealed(&self, clearance: Clearance, to: NodeIndex, is_known: bool) -> Result<PartialPlain, Refusal> {
-        let named = clearance.row().coordinator;
+    pub(crate) async fn evaluate_unsealed(&self, permit: PartialPermit, to: NodeIndex, is_known: bool) -> Result<PartialPlain, Refusal> {
+        let named = permit.clearance().row().coordinator;
         if named != to || to == NodeIndex(0) {
             return Err(Refusal::new(RefusalCode::NotTheCoordinator, named.to_string(), to.to_string()));
         }
         let _place = self.gate.enter()?;
-        self.pool.send(EvaluateUnsealed { clearance, is_known }).await.map_err(|error| of_mailbox(NAME, error))?
+        self.pool.send(EvaluateUnsealed { permit, is_known }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 
     /// Evaluates a cleared request that this node combines itself. If `is_known`, all outputs are cached and the proof is omitted.
     ///
     /// # Errors
     /// As [`Self::evaluate`].
-    pub(crate) async fn evaluate_own(&self, clearance: Clearance, is_known: bool) -> Result<KeptPartial, Refusal> {
+    pub(crate) async fn evaluate_own(&self, permit: PartialPermit, is_known: bool) -> Result<KeptPartial, Refusal> {
         let _place = self.gate.enter()?;
-        self.pool.send(EvaluateOwn { clearance, is_known }).await.map_err(|error| of_mailbox(NAME, error))?
+        self.pool.send(EvaluateOwn { permit, is_known }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 }

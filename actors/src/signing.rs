@@ -150,10 +150,10 @@ impl Signing {
         }
         let subject = subject?;
         // If this node's refusal is final, no other node would sign either.
-        match self.signer.verify_basis(&subject, claim, NodeIndex(0)).await {
-            Ok(false) => return Err(missing_basis()),
+        match self.signer.permit(&subject, claim, NodeIndex(0)).await {
+            Ok(None) => return Err(missing_basis()),
             Err(refusal) if !refusal.code.retryable() => return Err(refusal),
-            Ok(true) | Err(_) => {}
+            Ok(Some(_)) | Err(_) => {}
         }
         let bytes = tokio::select! {
             bytes = self.sign_now(subject, claim) => bytes?,

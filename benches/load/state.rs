@@ -25,7 +25,6 @@ const BOOTED: u32 = 1000;
 
 pub(crate) fn run(counts: &[u32]) {
     let (cluster, _shares) = Cluster::with_root(3);
-    cluster.upgrade();
     let attempt = cluster.log.read(env_key::due).remove(0);
     assert_eq!(cluster.log.code(&Command::Env(attempt)), None);
     let (log, combiner) = (&*cluster.log, cluster.log.read(|state| state.env_keys[&(GENERATION, APP)].combiner));

@@ -4,15 +4,16 @@
 
 use std::collections::BTreeMap;
 
+use dstack_guard::ErasurePermit;
 use dstack_ledger::commands::{ceremony, epochs};
 use dstack_ledger::runs::Replay;
 use dstack_ledger::runs::Roots;
-use dstack_ledger::{seating, view};
+use dstack_ledger::view;
 use dstack_protocol::genesis::CaAlgorithm;
 use dstack_protocol::state::{AttemptRow, State};
-use dstack_protocol::{ClusterId, Epoch, NodeIndex, RootTag, Seat};
+use dstack_protocol::{Epoch, NodeIndex, Seat};
 
-use super::parts::{Parts, Sharing};
+use super::parts::Parts;
 
 /// A cheap summary of the state, which changes whenever a ceremony advances.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub(super) struct Progress {
 
 impl Progress {
     pub(super) fn of(state: &State) -> Self {
-        let open = state.attempt.as_ref().map(|row| (row.joins.len() + row.messages.len(), row.ended));
+        let open = state.attempt.as_ref().map(|row| (state.challenges.len() + row.joins.len() + row.messages.len(), row.ended));
         Self { attempts: state.attempts, open, live: state.resharing.live.len(), epochs_kept: epochs::kept(state) }
     }
 
@@ -38,11 +39,11 @@ impl Progress {
 pub(super) struct Observation {
     /// This node's index, while its key is in force.
     pub(super) index: Option<NodeIndex>,
-    pub(super) lineage_id: ClusterId,
     pub(super) attempt: Option<OpenAttempt>,
     pub(super) roots: Roots,
-    pub(super) sharing: Option<Sharing>,
-    pub(super) oldest_kept: Epoch,
+    /// Whether this process trusts these sharings.
+    pub(super) is_trusted: bool,
+    pub(super) erasure: Option<ErasurePermit>,
     /// The body of this node's Live, if the log lacks it.
     pub(super) live_due: Option<Vec<u8>>,
     /// The epoch of the last old share whose erasure this node has not reported.
@@ -56,25 +57,14 @@ pub(super) struct Observation {
     pub(super) nodes: BTreeMap<NodeIndex, (Seat, [u8; 32])>,
 }
 
-impl Observation {
-    /// Whether this node trusts its state with the sharing in force.
-    pub(super) fn is_trusted(&self, parts: &Parts) -> bool {
-        self.sharing.as_ref().is_some_and(|sharing| parts.trust.allows(sharing))
-    }
-}
-
 pub(super) struct OpenAttempt {
     pub(super) row: AttemptRow,
-    /// Whether its holders are entitled to shares, their evidence aside.
-    pub(super) may_receive: bool,
-    /// Whether it passes on nothing but sharings in force, and all of them that are not destroyed.
-    pub(super) has_true_sources: bool,
+    /// The challenges of its dealers.
+    pub(super) challenges: BTreeMap<NodeIndex, [u8; 32]>,
+    /// The dealers whose challenges are missing.
+    pub(super) challengers: Vec<NodeIndex>,
     /// `None` while Joins are missing.
     pub(super) replay: Option<Replay>,
-}
-
-pub(super) fn prf_transcripts(roots: &Roots) -> impl Iterator<Item = [u8; 32]> {
-    roots.iter().filter(|((_, root), _)| *root == RootTag::Prf).map(|(_, row)| row.transcript)
 }
 
 pub(super) fn observe(parts: &Parts, state: &State) -> Observation {
@@ -84,20 +74,17 @@ pub(super) fn observe(parts: &Parts, state: &State) -> Observation {
         |index: &NodeIndex| state.epoch > Epoch(1) && epochs::is_holder(state, *index) && !state.resharing.live.contains_key(index);
     let open = |row: &AttemptRow| OpenAttempt {
         row: row.clone(),
-        may_receive: ceremony::may_receive(state, row),
-        has_true_sources: row.sources.0.keys().all(|name| state.roots.contains_key(name))
-            && state.roots.iter().all(|(name, own)| row.sources.0.get(name).map_or(state.is_destroyed(name.0), |source| source == own)),
+        challenges: state.challenges.clone(),
+        challengers: ceremony::challengers(state, row).collect(),
         replay: Replay::of(state, &parts.cluster_id, row),
     };
-    let transcript = Sharing::transcript_of(prf_transcripts(&state.roots));
-    let sharing = epochs::active(state).map(|row| Sharing { transcript, t: row.t, holders: seating::holder_seats(state) });
+    let guard = parts.shares.guard();
     Observation {
         index,
-        lineage_id: state.lineage_id(&parts.cluster_id),
         attempt: state.attempt.as_ref().map(open),
         roots: state.roots.clone(),
-        sharing,
-        oldest_kept: epochs::oldest_kept(state),
+        is_trusted: guard.trusts(state),
+        erasure: guard.erasure(state),
         live_due: index.filter(owes_live).map(|_| epochs::live_body(state)),
         unerased: index.and_then(|index| state.resharing.unerased.get(&index).copied()),
         may_report_loss: index.is_some_and(|index| epochs::may_report_loss(state, index)),

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use dstack_protocol::codec::sha256;
 use dstack_protocol::{ClusterId, Epoch, Generation, RootTag, Seat};
 use dstack_secret::{Locked, Secret};
 use dstack_threshold::node_key::NodeKey;
@@ -16,29 +15,8 @@ use crate::signing::pairwise::Setups;
 /// The seats that do not answer this node at present.
 pub type SilentSeats = Arc<dyn Fn() -> BTreeSet<Seat> + Send + Sync>;
 
-/// The sharings of root `prf` in force. Their holders have signed their transcripts, so no forged state can name others.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Sharing {
-    /// See `Sharing::transcript_of`.
-    pub transcript: [u8; 32],
-    pub t: u16,
-    pub holders: BTreeSet<Seat>,
-}
-
-impl Sharing {
-    /// The name of the sharings of all generations. It covers each, so that a forged one cannot open the real one beside it.
-    pub(super) fn transcript_of(transcripts: impl Iterator<Item = [u8; 32]>) -> [u8; 32] {
-        transcripts.reduce(|older, newer| sha256(&[b"DKMS-V1-SHARINGS", &older, &newer])).unwrap_or_default()
-    }
-}
-
-/// The durable record of the sharings that this node trusts its state with (ADR 0055).
-pub trait ShareTrust: Send + Sync {
-    /// Whether this node may use a share of `sharing`, or make one from it. `false` has its holders asked to confirm the state.
-    fn allows(&self, sharing: &Sharing) -> bool;
-    /// Notes the transcript of a sharing in which this node has made a share: from an allowed sharing, or as one of the first holders.
-    fn note_made(&self, from: Option<&Sharing>, transcript: [u8; 32]);
-}
+/// Stores [`dstack_guard::Guard::record`] durably, in the sealed store of the log.
+pub type SaveTrust = Arc<dyn Fn(&[u8]) -> Result<(), String> + Send + Sync>;
 
 /// Receives a dealer constant of a root.
 #[cfg(feature = "insecure-test-export")]
@@ -71,7 +49,7 @@ pub struct Parts {
     pub evidence: Arc<dyn Evidence>,
     pub verify_node: VerifyNodeEvidence,
     pub silent: SilentSeats,
-    pub trust: Arc<dyn ShareTrust>,
+    pub save_trust: SaveTrust,
     /// Receives the finished shares.
     pub shares: ShareHolderPool,
     pub files: Arc<dyn ShareFiles>,

@@ -33,13 +33,12 @@ impl Shares {
     /// Installs the shares of the active epoch, erases those that are no longer needed, and reports both.
     pub(super) fn follow(&mut self, parts: &Parts, seen: &Observation, outbox: &mut Outbox) -> Result<(), Refusal> {
         let own = seen.index.zip(seen.roots.values().next());
-        let is_awaited = own.is_some_and(|(index, first)| first.vks.contains_key(&index) && !seen.is_trusted(parts));
-        let is_unusable = |name| is_awaited || !seen.roots.contains_key(&name);
+        let is_unusable = |name| !seen.is_trusted || !seen.roots.contains_key(&name);
         if self.installed.keys().any(|name| is_unusable(*name)) {
             parts.shares.retire(|generation, root| is_unusable((generation, root)));
             self.installed.retain(|name, _| !is_unusable(*name));
         }
-        if let Some((index, first)) = own.filter(|_| !is_awaited) {
+        if let Some((index, first)) = own.filter(|_| seen.is_trusted) {
             let mut has_all = true;
             for ((generation, root), row) in &seen.roots {
                 has_all &= self.install(parts, seen.ca, *root, ShareId { index, generation: *generation, epoch: row.epoch }, row)?;
@@ -51,16 +50,12 @@ impl Shares {
                 warn!(epoch = first.epoch.0, "this node has no valid share of the active epoch, and asks for a repair");
             }
         }
-        if seen.oldest_kept > self.erased_before.max(Epoch(1)) {
-            // An aborted attempt has the epoch of the next one, so it may have left shares of a generation that this epoch has dropped.
-            // They go once the active epoch is finalized.
-            let finalized = seen.roots.iter().next().filter(|(_, row)| row.epoch == seen.oldest_kept);
-            let oldest_generation = finalized.map_or(Generation(0), |((generation, _), _)| *generation);
-            parts.shares.erase_before(seen.oldest_kept, oldest_generation);
-            let erased = parts.files.erase_before(seen.oldest_kept, oldest_generation);
+        if let Some(permit) = seen.erasure.filter(|permit| permit.epoch() > self.erased_before.max(Epoch(1))) {
+            parts.shares.erase(permit);
+            let erased = parts.files.erase_before(permit.epoch(), permit.generation());
             erased.map_err(|reason| Refusal::new(RefusalCode::Internal, "erased shares", reason))?;
-            self.erased_before = seen.oldest_kept;
-            info!(before_epoch = seen.oldest_kept.0, "old shares erased");
+            self.erased_before = permit.epoch();
+            info!(before_epoch = permit.epoch().0, "old shares erased");
         }
         if let Some((index, epoch)) = seen.index.zip(seen.unerased.filter(|epoch| *epoch < self.erased_before)) {
             outbox.post(parts, MessageKind::Erased, index, [0; 32], epoch.0.to_be_bytes().to_vec());

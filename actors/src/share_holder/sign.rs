@@ -1,11 +1,12 @@
 //! Signing steps that need a share or a pairwise secret.
 //!
 //! Owns: these steps of FROST and ECDSA, on the share holder's threads.
-//! Never: decides what may be signed (the signer does, from its own state), keeps a run.
+//! Never: decides what may be signed (the guard does), keeps a run.
 //! Source: threshold.md §5.
 
 use actix::Message;
-use dstack_protocol::{Epoch, Generation, Refusal, RefusalCode, RootTag};
+use dstack_guard::{SharingId, SignaturePermit};
+use dstack_protocol::{Refusal, RefusalCode, RootTag};
 use dstack_threshold::share::CaShare;
 use dstack_threshold::sign::dkls::{Dkls23, Pairwise};
 use dstack_threshold::sign::ecdsa::{EcdsaError, EcdsaGroup, EcdsaSignature, Outgoing, Rounds, ThresholdEcdsa as _};
@@ -20,16 +21,6 @@ use crate::ports::random_secret;
 
 /// A signing run in progress, of either group.
 pub type EcdsaRun = Box<dyn Rounds<Output = EcdsaSignature> + Send>;
-
-/// Identifies the sharing that a run uses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SharingId {
-    pub root: RootTag,
-    pub generation: Generation,
-    pub epoch: Epoch,
-    /// The instance id of the ceremony that made it.
-    pub inst: [u8; 32],
-}
 
 fn of_frost(error: &FrostError) -> Refusal {
     Refusal::new(RefusalCode::SignRun, "a step of a FROST run", error.to_string()).retry_after(100)
@@ -64,18 +55,17 @@ impl Serve<FrostCommit> for ShareHolder {
 #[derive(Message)]
 #[rtype(result = "Result<Vec<u8>, Refusal>")]
 struct FrostShare {
-    sharing: SharingId,
+    permit: SignaturePermit,
     nonces: Nonces,
     run: Run,
-    message: Vec<u8>,
     package: Vec<u8>,
 }
 
 impl Serve<FrostShare> for ShareHolder {
     fn serve(&mut self, message: FrostShare) -> Result<Vec<u8>, Refusal> {
-        let share = self.ca_share(message.sharing)?;
+        let share = self.ca_share(message.permit.sharing())?;
         let CaShare::Ed25519(share) = &*share else { return Err(other_algorithm()) };
-        frost::sign_share(share.engine(), message.nonces, &message.run, &message.message, &message.package)
+        frost::sign_share(share.engine(), message.nonces, &message.run, message.permit.content().message(), &message.package)
             .map_err(|error| of_frost(&error))
     }
 }
@@ -84,14 +74,14 @@ impl Serve<FrostShare> for ShareHolder {
 #[derive(Message)]
 #[rtype(result = "Result<(EcdsaRun, Vec<Outgoing>), Refusal>")]
 struct EcdsaBegin {
-    sharing: SharingId,
+    permit: SignaturePermit,
     run: Run,
-    digest: [u8; 32],
 }
 
 impl Serve<EcdsaBegin> for ShareHolder {
     fn serve(&mut self, message: EcdsaBegin) -> Result<(EcdsaRun, Vec<Outgoing>), Refusal> {
-        let EcdsaBegin { sharing, run, digest } = message;
+        let EcdsaBegin { permit, run } = message;
+        let (sharing, digest) = (permit.sharing(), permit.content().digest());
         // Pairs move to a new epoch a moment before the share. A run in between would make both ends discard their pair.
         let is_current = |pairs: &&Pairs| pairs.inst() == sharing.inst;
         match sharing.root {
@@ -161,18 +151,17 @@ impl ShareHolderPool {
 
     pub(crate) async fn frost_share(
         &self,
-        sharing: SharingId,
+        permit: SignaturePermit,
         nonces: Nonces,
         run: Run,
-        message: Vec<u8>,
         package: Vec<u8>,
     ) -> Result<Vec<u8>, Refusal> {
         let _place = self.gate.enter()?;
-        self.pool.send(FrostShare { sharing, nonces, run, message, package }).await.map_err(|error| of_mailbox(NAME, error))?
+        self.pool.send(FrostShare { permit, nonces, run, package }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 
-    pub(crate) async fn ecdsa_begin(&self, sharing: SharingId, run: Run, digest: [u8; 32]) -> Result<(EcdsaRun, Vec<Outgoing>), Refusal> {
+    pub(crate) async fn ecdsa_begin(&self, permit: SignaturePermit, run: Run) -> Result<(EcdsaRun, Vec<Outgoing>), Refusal> {
         let _place = self.gate.enter()?;
-        self.pool.send(EcdsaBegin { sharing, run, digest }).await.map_err(|error| of_mailbox(NAME, error))?
+        self.pool.send(EcdsaBegin { permit, run }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 }

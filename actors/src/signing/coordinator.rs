@@ -178,7 +178,7 @@ impl Signing {
         let package = frost::package(&run, &commitments).map_err(|error| of_frost(&error))?;
         let share = ShareAsk { sign_id: run.id(), package: package.clone() };
         let shares = self.call_all(subject, &ask.signers, PATH_PEER_SIGN_SHARE, share.encode()).await?;
-        let message = subject.message();
+        let message = subject.content.message().to_vec();
         let signature = blocking::spawn(move || frost::aggregate(&holders, &run, &message, &package, &shares)).await;
         let internal = |what: String| (Vec::new(), Refusal::new(RefusalCode::Internal, "a combined signature", what));
         signature.map_err(|error| internal(error.to_string()))?.map(|bytes| bytes.to_vec()).map_err(|error| of_frost(&error))

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dstack_certificates::PublicKey;
+use dstack_guard::{SignaturePermit, Verified};
 use dstack_ledger::commands::signature::check_server;
 use dstack_ledger::view;
 use dstack_protocol::bounded::FifoMap;
@@ -18,6 +19,7 @@ use dstack_protocol::limits::{HOLDER_WAIT_MS_MAX, SIGN_RUN_MS_MAX, SIGN_RUNS_MAX
 use dstack_protocol::release::Ask;
 use dstack_protocol::rpc::PATH_PEER_SIGN_ROUND;
 use dstack_protocol::sign::{AppPkClaim, Basis, ServerRequest, SignObject};
+use dstack_protocol::state::AskRow;
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, RootTag, Seat, Wire, binding};
 use dstack_release::clearance::check_clock;
 use dstack_release::requester::expected_intent_id;
@@ -156,9 +158,9 @@ impl Signer {
 
     /// Step 1 of FROST, for the coordinator `from`.
     pub(super) async fn commit(self: &Arc<Self>, from: NodeIndex, ask: RunAsk) -> Result<Vec<u8>, Refusal> {
-        let (subject, run, is_verified) = self.prepare(&ask).await?;
+        let (subject, run, permit) = self.prepare(&ask).await?;
         coordinates(from, &ask)?;
-        if !is_verified {
+        if permit.is_none() {
             return Err(missing_basis());
         }
         if subject.algorithm() != Algorithm::Frost {
@@ -197,11 +199,11 @@ impl Signer {
             *committed
         };
         // Check against the current state again: a revocation since the commitment stops the share.
-        let (subject, run, _) = self.prepare(&committed.ask).await?;
+        let (_, run, permit) = self.prepare(&committed.ask).await?;
         if run.id() != committed.run.id() {
             return Err(Refusal::new(RefusalCode::SignRun, "the run that was committed to", "another"));
         }
-        self.parts.shares.frost_share(subject.sharing, committed.nonces, run, subject.message(), ask.package).await
+        self.parts.shares.frost_share(permit.ok_or_else(missing_basis)?, committed.nonces, run, ask.package).await
     }
 
     /// Takes part in an ECDSA run for the coordinator `from`, to its end.
@@ -245,14 +247,14 @@ impl Signer {
         if let Some(known) = self.known(&ask) {
             return Ok(known);
         }
-        let (subject, run, is_verified) = self.prepare(&ask).await?;
+        let (subject, run, permit) = self.prepare(&ask).await?;
         if subject.algorithm() != Algorithm::Ecdsa {
             return Err(Refusal::new(RefusalCode::SignRun, "a run of the root's own algorithm", "ECDSA"));
         }
-        if !is_verified {
+        let Some(permit) = permit else {
             // Another signer's message overtook the coordinator's, which carries the basis.
             return Err(Refusal::new(RefusalCode::NotYet, "the claim or the release that the ask rests on", "not here yet").retry_after(50));
-        }
+        };
         let fresh = Arc::new(Ecdsa {
             sign_id: run.id(),
             ask: RunAsk { claim: Vec::new(), ..ask.clone() },
@@ -273,7 +275,7 @@ impl Signer {
             Ok(()) => {}
             Err(refusal) => return self.known(&ask).ok_or(refusal),
         }
-        match self.parts.shares.ecdsa_begin(subject.sharing, run, subject.digest()).await {
+        match self.parts.shares.ecdsa_begin(permit, run).await {
             Ok((live, send)) => {
                 *machine = Machine::Live(live);
                 drop(machine);
@@ -300,9 +302,8 @@ impl Signer {
         })
     }
 
-    /// Rebuilds the subject and the run from this node's own state. The flag is true if the basis was verified here or follows from the
-    /// state.
-    async fn prepare(&self, ask: &RunAsk) -> Result<(Subject, Run, bool), Refusal> {
+    /// Rebuilds the subject and the run from this node's own state. There is no permit if the request came without its basis.
+    async fn prepare(&self, ask: &RunAsk) -> Result<(Subject, Run, Option<SignaturePermit>), Refusal> {
         let index = self.index()?;
         if !ask.signers.contains(&index) {
             return Err(Refusal::new(RefusalCode::SignRun, "a run with this node among its signers", "without it"));
@@ -319,51 +320,61 @@ impl Signer {
         }
         check_clock(log_time, (self.parts.now)())?;
         let run = subject.run(ask.epoch, ask.attempt, &ask.signers)?;
-        let is_verified = self.verify_basis(&subject, &ask.claim, coordinator).await?;
-        Ok((subject, run, is_verified))
+        let permit = self.permit(&subject, &ask.claim, coordinator).await?;
+        Ok((subject, run, permit))
     }
 
-    /// Verifies the basis of a signature request; returns false if it was not supplied. An intent does not prove that a release happened,
-    /// so the guest and its request are checked as they are before a partial.
-    pub(super) async fn verify_basis(&self, subject: &Subject, claim: &[u8], sender: NodeIndex) -> Result<bool, Refusal> {
-        if let SignObject::Server { request, .. } = &subject.ask.object {
-            self.verify_server(request).await?;
+    /// Verifies the basis of a request, and then asks the guard; `None` if the basis was not supplied.
+    pub(super) async fn permit(&self, subject: &Subject, claim: &[u8], sender: NodeIndex) -> Result<Option<SignaturePermit>, Refusal> {
+        let Some(verified) = self.verify_basis(&subject.ask, claim, sender).await? else { return Ok(None) };
+        let (Parts { log, shares, cluster_id, .. }, now) = (&self.parts, (self.parts.now)());
+        let permit = read(&**log, |state| shares.guard().signature(state, cluster_id, &subject.ask, &verified, now))??;
+
+        // The run id covers the subject, and the state may have moved on while the basis was verified.
+        if (permit.sharing(), permit.content()) != (subject.sharing, &subject.content) {
+            return Err(Refusal::new(RefusalCode::SignRun, "a run of the sharing in force", "one of the last").retry_after(200));
         }
-        match subject.ask.basis {
-            Basis::State => {}
-            Basis::Claim { .. } | Basis::Release { .. } if claim.is_empty() => return Ok(false),
-            Basis::Claim { claim_hash } => {
+        Ok(Some(permit))
+    }
+
+    /// An intent does not prove that a release happened, so the guest and its request are checked as they are before a partial.
+    async fn verify_basis(&self, ask: &AskRow, claim: &[u8], sender: NodeIndex) -> Result<Option<Verified>, Refusal> {
+        Ok(Some(match (ask.basis, &ask.object) {
+            (Basis::State, SignObject::Server { request, .. }) => Verified::ServerKey(self.verify_server(request).await?),
+            (Basis::State, _) => Verified::Nothing,
+            (Basis::Claim { .. } | Basis::Release { .. }, _) if claim.is_empty() => return Ok(None),
+            (Basis::Claim { claim_hash }, object) => {
                 if sha256(&[claim]) != claim_hash {
                     return Err(Refusal::new(RefusalCode::ClaimInvalid, "the claim that the ask names", "another"));
                 }
                 // A claim is good for the key in it and for no other.
                 let claimed = AppPkClaim::decode(claim)?.object();
-                if claimed != subject.ask.object {
+                if claimed != *object {
                     return Err(Refusal::new(RefusalCode::ClaimInvalid, "a claim to the key that is to be signed", "one to another key"));
                 }
                 (self.parts.claims)(claim.to_vec(), sender).await?;
+                Verified::Claim(Box::new(claimed))
             }
-            Basis::Release { intent_id } => {
-                let (request, author) = (Ask::decode(claim)?, subject.ask.author);
-                let (key, released) = (subject.ask.object.key(), &request.request);
+            (Basis::Release { intent_id }, object) => {
+                let request = Ask::decode(claim)?;
+                let (key, released) = (object.key(), &request.request);
                 let is_of_key = (released.generation, released.app_epoch()) == (key.generation(), key.app_epoch());
-                if !is_of_key || expected_intent_id(&request, author) != intent_id {
+                if !is_of_key || expected_intent_id(&request, ask.author) != intent_id {
                     return Err(Refusal::new(RefusalCode::SignBasis, "the request of the release that the ask names", "another"));
                 }
-                self.parts.holder.confirm(request, author, sender).await?;
+                Verified::Release(Box::new(self.parts.holder.confirm(request, ask.author, sender).await?))
             }
-        }
-        Ok(true)
+        }))
     }
 
     /// Checks that the key of a server certificate belongs to an allowed build on the machine of the requester's seat.
-    async fn verify_server(&self, request: &ServerRequest) -> Result<(), Refusal> {
+    async fn verify_server(&self, request: &ServerRequest) -> Result<Seat, Refusal> {
         let seat = read(&*self.parts.log, |state| check_server(state, request))??;
         let key = PublicKey::p256("server", &request.public_key);
         let key = key.map_err(|error| Refusal::new(RefusalCode::Malformed, "a P-256 key", error.to_string()))?;
         let (verify_node, evidence) = (Arc::clone(&self.parts.verify_node), request.evidence.clone());
         let verified = blocking::spawn(move || verify_node(seat, &evidence, &binding::ratls_certificate(&key.spki()))).await;
-        verified.map_err(|error| Refusal::new(RefusalCode::Internal, "a verdict on the evidence", error.to_string()))?
+        verified.map_err(|error| Refusal::new(RefusalCode::Internal, "a verdict on the evidence", error.to_string()))?.map(|()| seat)
     }
 
     /// Adds a run to the table, at most once for each id.

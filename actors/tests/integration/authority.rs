@@ -450,7 +450,6 @@ fn holders_give_no_partial_of_an_epoch_that_their_authority_has_not_reached() {
     run(async {
         let w = World::registered();
         w.upgrade(None);
-        w.cluster.upgrade();
         w.authorities[0].change(|lists| lists.epochs.as_mut().unwrap().app_epoch = 1);
         let mut ahead = w.disk();
         ahead.iter_mut().for_each(|key_request| key_request.app_epoch = 1);

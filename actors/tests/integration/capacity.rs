@@ -13,7 +13,7 @@ use dstack_protocol::genesis::collateral_id;
 use dstack_protocol::release::Go;
 use dstack_protocol::{Epoch, Generation, NodeIndex, Refusal, RefusalCode, Wire as _};
 use dstack_release::AuthenticatedAsk;
-use dstack_release::clearance::{Clearance, HolderView, clear};
+use dstack_release::clearance::HolderView;
 use dstack_test_cluster::client::{Client, open};
 use dstack_test_cluster::cluster::{Cluster, copy};
 use dstack_test_cluster::{run, stopped_clock};
@@ -88,7 +88,7 @@ fn a_full_verifier_refuses_early_and_recovers() {
 fn cleared(
     cluster: &Cluster,
     client: &Client,
-) -> (Clearance, dstack_protocol::release::ReleaseRequest, dstack_threshold::answer::RecipientKey) {
+) -> (dstack_guard::PartialPermit, dstack_protocol::release::ReleaseRequest, dstack_threshold::answer::RecipientKey) {
     let (request, recipient) = client.request(cluster, client.key_requests());
     let intent = request.intent(NodeIndex(0));
     let pos = cluster.log.apply(&cluster.recorded(&intent, None)).outcomes[0].pos;
@@ -97,7 +97,9 @@ fn cleared(
     let clearance = cluster.log.read(|state| {
         let view = HolderView { cluster_id: &cluster.id, state, now: cluster.born, beacon_certified: &certified, permit: None };
         let signed = AuthenticatedAsk::check(Arc::new(client.ask(&request)), NodeIndex(0), None).unwrap();
-        clear(&signed, &Go { intent_id: intent.id(), pos }, Some(&identity), view).unwrap()
+        let mut guard = dstack_guard::Guard::default();
+        guard.restore(&dstack_guard::Sharings::of(state).unwrap().to_bytes());
+        guard.partial(&signed, &Go { intent_id: intent.id(), pos }, Some(&identity), view, 0).unwrap()
     });
     (clearance, request, recipient)
 }

@@ -67,6 +67,14 @@ fn three_nodes_make_a_root_and_release_from_it() {
     });
 }
 
+/// Posts the challenge of a dealer that does not run.
+async fn challenge_for(cluster: &Cluster, dealer: u16) {
+    let join_id = until("an attempt", || cluster.log.read(|state| Some(state.attempt.as_ref()?.open.join_id(&cluster.id)))).await;
+    let key = &cluster.keys[usize::from(dealer) - 1];
+    let challenge = key.sign_message(&cluster.id, MessageKind::Challenge, NodeIndex(dealer), join_id, vec![0; 32]);
+    assert_eq!(cluster.log.code(&Command::Ceremony(challenge)), None);
+}
+
 #[test]
 fn a_restart_in_the_middle_ends_the_attempt_and_the_next_one_succeeds() {
     run(async {
@@ -74,12 +82,14 @@ fn a_restart_in_the_middle_ends_the_attempt_and_the_next_one_succeeds() {
         let net = Net::new();
         let first = Member::honest(&cluster, &net, 1);
         let third = Member::honest(&cluster, &net, 3);
+        challenge_for(&cluster, 2).await;
         until("node 3 to join", || {
             cluster.log.read(|state| state.attempt.as_ref().filter(|row| row.joins.contains_key(&NodeIndex(3))).map(|_| ()))
         })
         .await;
         let files = third.kill();
         let third = Member::start(&cluster, &net, 3, Arc::clone(&cluster.machines[2]), files);
+        until("the next attempt", || cluster.log.read(|state| (state.attempts == 2).then_some(()))).await;
         let second = Member::honest(&cluster, &net, 2);
         assert_eq!(roots_in_force(&cluster).await, 2);
         let members = [first, second, third];
@@ -167,6 +177,7 @@ fn a_dealer_verifies_and_deals_anew_when_a_fork_replaces_a_join() {
         let dealer = Member::start(&cluster, &net, 2, Arc::clone(&cluster.machines[1]), files);
         let members = [dealer, Member::honest(&cluster, &net, 3), Member::honest(&cluster, &net, 4)];
         let attempt = || cluster.log.read(|state| state.attempt.clone().unwrap());
+        challenge_for(&cluster, 1).await;
         until("three Joins", || (attempt().joins.len() == 3).then_some(())).await;
 
         let fork_point = cluster.log.machine();

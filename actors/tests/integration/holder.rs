@@ -224,7 +224,7 @@ fn an_intent_that_differs_from_the_request_gets_nothing() {
             let go = w.commit(&intent);
             assert_eq!(w.refused_go(go).await.code, RefusalCode::IntentUnknown, "its id is not that of an ask");
             assert_eq!(w.refused_go(Go { intent_id: honest.id(), ..go }).await.code, RefusalCode::IntentUnknown, "not committed");
-            let cleared = w.node.policy.clear(&signed, &go, identity.as_deref(), None);
+            let cleared = w.node.policy.clear(&w.node.shares, &signed, &go, identity.as_deref(), None);
             assert_eq!(cleared.unwrap_err().code, RefusalCode::IntentMismatch);
         }
         let go = w.commit(&honest);
@@ -258,15 +258,13 @@ fn a_stale_row_is_refused_by_log_time_and_by_the_own_clock() {
         let w = World::new();
         let born = w.cluster.born;
         let go = w.asked().await;
-        // 170 s by the log, 170 + 71 s by the holder's clock, which is within its skew.
-        assert_eq!(w.cluster.beacon(born.plus_ms(170_000)), None);
+        assert_eq!(w.cluster.beacon(born.plus_ms(100_000)), None);
         w.node.now.set(born.plus_ms(241_000));
-        assert_eq!(w.refused_go(go).await.code, RefusalCode::IntentTooOld);
-        w.node.now.set(born.plus_ms(240_000));
+        assert_eq!(w.refused_go(go).await.code, RefusalCode::ClockSkew);
+        w.node.now.set(born.plus_ms(110_000));
         assert!(w.holder().go(go).await.is_ok());
         // The row expires with log time.
-        assert_eq!(w.cluster.beacon(born.plus_ms(240_001)), None);
-        w.node.now.set(born.plus_ms(200_000));
+        assert_eq!(w.cluster.beacon(born.plus_ms(120_001)), None);
         assert_eq!(w.refused_go(go).await.code, RefusalCode::IntentUnknown);
     });
 }

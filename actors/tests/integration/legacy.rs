@@ -10,7 +10,7 @@ use dstack_attest::wire::Attestation;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::policy::{AppPolicy, Rate};
 use dstack_protocol::release::{Ask, Go, Intent, KeyClass, KeyRequest, Mode, Out, PartialPlain, ReleaseRequest};
-use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO, PATH_PEER_PARTIAL, PATH_PEER_UNPROVEN};
+use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_PARTIAL, PATH_PEER_UNPROVEN};
 use dstack_protocol::{AppId, Epoch, Generation, NodeIndex, Platform, Refusal, RefusalCode, Seat, Wire as _, binding};
 use dstack_release::hedging_delay::HEDGE_AFTER_FIRST;
 use dstack_test_cluster::client::{Client, open, statement};
@@ -148,6 +148,13 @@ fn every_node_serves_the_keys_that_a_native_client_derives() {
     });
 }
 
+/// The seats that got a request to `path`, in order. One that lacks the evidence gets the request twice, and is listed once.
+fn asked(peers: &InProcess, path: &str) -> Vec<u16> {
+    let mut seats: Vec<u16> = peers.reached(path).iter().map(|seat| seat.0).collect();
+    seats.dedup();
+    seats
+}
+
 #[test]
 fn a_silent_peer_costs_one_delay_and_a_liar_is_replaced() {
     run(async {
@@ -168,7 +175,7 @@ fn a_silent_peer_costs_one_delay_and_a_liar_is_replaced() {
             let peers = InProcess::measured(w.peers(&[(2, behaviour)]), &[(2, 1), (3, 5)]);
             assert_eq!(bytes(&w.served(1, peers.clone()).await.unwrap()), honest);
             assert_eq!(w.cluster.log.size(), size + 2, "the same request again: recorded once");
-            assert_eq!(peers.reached(PATH_PEER_GO), [2, 3].map(Seat));
+            assert_eq!(asked(&peers, PATH_PEER_PARTIAL), [2, 3]);
         }
         // Nobody is left to take its place.
         let manners = [(2, PeerBehaviour::Honest(Arc::clone(&liar.holder))), (3, PeerBehaviour::Refuses(RefusalCode::ShuttingDown))];
@@ -191,7 +198,7 @@ fn known_outputs_are_compared_and_a_liar_is_named_one_round_later() {
             combine.coordinator = w.nodes[0].coordinator(peers.clone(), 8);
             assert_eq!(bytes(&served(&combine).await), first);
             assert_eq!(w.cluster.log.size(), size + 2, "the intent, after the batch signature");
-            assert_eq!(peers.reached(PATH_PEER_GO), [Seat(near)]);
+            assert_eq!(asked(&peers, PATH_PEER_UNPROVEN), [near]);
         }
         // A faulty holder is asked once without and once with proofs, and is then replaced.
         let liar = Node::start(&w.cluster, 2, with_index(&w.shares[2], NodeIndex(2)));
@@ -202,7 +209,7 @@ fn known_outputs_are_compared_and_a_liar_is_named_one_round_later() {
             combine.coordinator = w.nodes[0].coordinator(peers.clone(), 8);
             assert_eq!(bytes(&served(&combine).await), first);
             assert_eq!(w.cluster.log.size(), size + 2, "the same request: recorded once");
-            assert_eq!(peers.reached(PATH_PEER_GO), [2, 2, 3].map(Seat));
+            assert_eq!((asked(&peers, PATH_PEER_UNPROVEN), asked(&peers, PATH_PEER_PARTIAL)), (vec![2], vec![2, 3]));
         }
         // An output that is not cached needs proofs.
         let key_requests = vec![KeyRequest::new(KeyClass::P256, vec![]).unwrap()];
@@ -213,7 +220,7 @@ fn known_outputs_are_compared_and_a_liar_is_named_one_round_later() {
 }
 
 #[test]
-fn from_format_3_on_one_request_brings_a_partial_and_liars_are_still_replaced() {
+fn one_request_brings_a_partial_and_liars_are_still_replaced() {
     run(async {
         let w = World::new(3);
         let public = |keys: &[ServedKey]| {
@@ -221,7 +228,6 @@ fn from_format_3_on_one_request_brings_a_partial_and_liars_are_still_replaced() 
             keys.iter().filter_map(|key| key.public.clone()).chain(sealed).collect::<Vec<_>>()
         };
         let first = w.served(1, InProcess::new(w.peers(&[]))).await.unwrap();
-        w.cluster.upgrade();
         let liar = Node::start(&w.cluster, 2, with_index(&w.shares[2], NodeIndex(2)));
         let behaviours = [w.nodes[1].holder.clone(), liar.holder.clone()].map(PeerBehaviour::Honest);
         for behaviour in behaviours.into_iter().chain([PeerBehaviour::Replies(vec![7; 300])]) {

@@ -5,6 +5,7 @@ mod attacks;
 mod authority;
 mod capacity;
 mod ceremony;
+mod forged_states;
 mod holder;
 mod legacy;
 mod recorder;

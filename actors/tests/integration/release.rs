@@ -8,7 +8,7 @@ use dstack_actors::ports::Peers;
 use dstack_actors::release::DEADLINE;
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_protocol::release::Out;
-use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO, ReleaseAnswer};
+use dstack_protocol::rpc::{PATH_PEER_GO, PATH_PEER_PARTIAL, ReleaseAnswer};
 use dstack_protocol::{Epoch, Generation, NodeIndex, RefusalCode, Seat, Wire as _};
 use dstack_release::hedging_delay::HEDGE_AFTER_FIRST;
 use dstack_test_cluster::client::{Client, combine, combine_certified};
@@ -83,9 +83,9 @@ fn one_silent_one_refusing_and_one_garbled_holder_do_not_stop_a_release() {
         let began = Instant::now();
         w.release(peers.clone(), &[]).await.unwrap();
         assert_eq!(began.elapsed(), HEDGE_AFTER_FIRST, "only the silent one is waited for");
-        let reached = peers.reached(PATH_PEER_GO);
+        let reached = peers.reached(PATH_PEER_PARTIAL);
         assert!(reached.contains(&Seat(4)) && reached.contains(&Seat(7)), "the lost are replaced: {reached:?}");
-        assert!(!reached.contains(&Seat(3)), "who refused the ask is not told to go");
+        assert!(!peers.reached(PATH_PEER_GO).contains(&Seat(3)), "who refused the request is not told to go");
     });
 }
 
@@ -139,15 +139,15 @@ fn evidence_is_sent_only_to_holders_that_do_not_know_it() {
         let first = InProcess::new(w.peers(&[]));
         w.release(first.clone(), &[1]).await.unwrap();
         let long = |sent: &InProcess| sent.sent().iter().filter(|(_, _, bytes)| *bytes > w.client.evidence.len()).count();
-        assert_eq!((long(&first), first.reached(PATH_PEER_ASK).len()), (2, 2), "new to this node, so sent at once");
+        assert_eq!((long(&first), first.reached(PATH_PEER_PARTIAL).len()), (2, 2), "new to this node, so sent at once");
         let second = InProcess::new(w.peers(&[]));
         w.release(second.clone(), &[1]).await.unwrap();
-        assert_eq!((long(&second), second.reached(PATH_PEER_ASK).len()), (0, 2), "the hash is enough");
+        assert_eq!((long(&second), second.reached(PATH_PEER_PARTIAL).len()), (0, 2), "the hash is enough");
         // One holder was restarted and reports that it lost the request.
         let restarted = Node::start(&w.cluster, 2, copy(&w.shares[1]));
         let third = InProcess::new(w.peers(&[(2, PeerBehaviour::Honest(Arc::clone(&restarted.holder)))]));
         w.release(third.clone(), &[1]).await.unwrap();
-        assert_eq!((long(&third), third.reached(PATH_PEER_ASK).len()), (1, 3), "asked with the hash, then with the evidence");
+        assert_eq!((long(&third), third.reached(PATH_PEER_PARTIAL).len()), (1, 3), "asked with the hash, then with the evidence");
     });
 }
 
@@ -157,11 +157,11 @@ fn the_nearest_holders_are_asked_first() {
         let w = World::new(5);
         let peers = InProcess::measured(w.peers(&[]), &[(2, 90), (3, 10), (4, 50), (5, 20)]);
         w.release(peers.clone(), &[]).await.unwrap();
-        let mut asked = peers.reached(PATH_PEER_ASK);
+        let mut asked = peers.reached(PATH_PEER_PARTIAL);
         asked.sort_unstable();
         asked.dedup();
         assert_eq!(asked, vec![Seat(3), Seat(5)], "own and two near ones; the far ones rest");
-        assert_eq!(peers.reached(PATH_PEER_GO).len(), 2, "each is told to go once");
+        assert_eq!(peers.sent().len(), 2, "each gets one request");
     });
 }
 
@@ -175,7 +175,7 @@ fn a_silent_holder_costs_one_delay() {
         let began = Instant::now();
         w.release(peers.clone(), &[]).await.unwrap();
         assert_eq!(began.elapsed(), HEDGE_AFTER_FIRST, "seat 3 is asked once seat 2 is late, long before its timeout");
-        assert_eq!(peers.reached(PATH_PEER_GO), vec![Seat(3)]);
+        assert_eq!(peers.reached(PATH_PEER_PARTIAL), [2, 3].map(Seat));
     });
 }
 
@@ -190,9 +190,9 @@ fn holders_that_take_the_ask_and_never_answer_cost_one_delay_together() {
         let began = Instant::now();
         w.release(peers.clone(), &[]).await.unwrap();
         assert_eq!(began.elapsed(), HEDGE_AFTER_FIRST);
-        let mut sent_go = peers.reached(PATH_PEER_GO);
-        sent_go.sort_unstable();
-        assert_eq!(sent_go, [2, 3, 4, 5, 6].map(Seat), "one more for each that is late; the last one rests");
+        let mut asked = peers.reached(PATH_PEER_PARTIAL);
+        asked.sort_unstable();
+        assert_eq!(asked, [2, 3, 4, 5, 6].map(Seat), "one more for each that is late; the last one rests");
     });
 }
 

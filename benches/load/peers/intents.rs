@@ -54,7 +54,6 @@ pub(super) fn size_bytes() -> usize {
 /// Intents a second, on a new cluster. The writers are spread over its nodes.
 pub(super) fn rate(writers: usize, plan: Plan) -> anyhow::Result<f64> {
     let (dir, (cluster, _)) = (tempfile::tempdir()?, Cluster::with_root(3));
-    cluster.upgrade();
     let beacon_pos = cluster.latest_beacon().0;
     tokio::runtime::Runtime::new()?.block_on(async {
         let mut nodes = Vec::new();
@@ -105,7 +104,8 @@ impl Node {
             observer: observer.clone(),
             transport: peers.clone(),
             now: Arc::clone(&now),
-            votes: true,
+            node_key: genesis::node_key(seat.0).verifying_key().to_bytes(),
+            phase: dstack_ledger::start::Phase::Member,
             vouched: Arc::new(|_| Box::pin(async { Ok(()) })),
             electorate: None,
         };
@@ -177,6 +177,10 @@ impl Log for RaftLog {
 
     fn show(&self, read: &mut dyn FnMut(Option<&State>)) -> Result<(), Refusal> {
         self.raft.with_state(|machine| read(machine.state())).map_err(failed)
+    }
+
+    fn received_size(&self) -> u64 {
+        0
     }
 
     fn applied(&self) -> watch::Receiver<u64> {

@@ -36,10 +36,25 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T, Refusal>> + Send + 'static,
 {
+    let if_serving = |node: Arc<Node>| {
+        let work = work(Arc::clone(&node));
+        async move {
+            node.member.serving()?;
+            work.await
+        }
+    };
+    handle(world, seat, if_serving).await
+}
+
+/// As [`at`], whether or not the node serves.
+async fn handle<T, F>(world: World, seat: Seat, work: impl FnOnce(Arc<Node>) -> F) -> Result<T, Failed>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<T, Refusal>> + Send + 'static,
+{
     let node = world.node(seat).ok_or(None)?;
     let work = work(Arc::clone(&node));
     let handler = node.process.runtime.clone().spawn(async move {
-        node.member.serving()?;
         let answer = work.await;
         if node.process.is_alive() { answer.map_err(Some) } else { Err(None) }
     });
@@ -120,12 +135,21 @@ pub(crate) async fn refresh(world: World, seat: Seat) -> Answer {
 
 /// Has two operators act on the version of `object` that this node has, which may be stale.
 pub(crate) async fn act(world: World, seat: Seat, what: &'static str, kind: ActionKind, object: Object, body: Vec<u8>) -> Answer {
+    let action = action(world, seat, kind, object, body);
+    submit(world, seat, what, Entry::Propose { approvals: approvals(&action, &operators()[..2]), action }).await
+}
+
+/// An action on the version of `object` that this node has.
+pub(crate) fn action(world: World, seat: Seat, kind: ActionKind, object: Object, body: Vec<u8>) -> Action {
     let version = world.node(seat).and_then(|node| node.read(|state| state.governance.versions.get(&object).copied()).ok()?);
     let (cluster_id, not_after) = (*world.platform.definition.cluster_id(), system::BEGAN.plus_ms(2 * 86_400_000 + timeline::next_id()));
-    let action = Action { cluster_id, kind, object, base_version: version.unwrap_or(0), body, not_after };
-    let entry = Entry::Propose { approvals: approvals(&action, &operators()[..2]), action };
+    Action { cluster_id, kind, object, base_version: version.unwrap_or(0), body, not_after }
+}
+
+/// Sends an entry of the operators to a node, which need not serve.
+pub(crate) async fn submit(world: World, seat: Seat, what: &'static str, entry: Entry) -> Answer {
     let call = Call::Write { what, body_hash: body_hash(RecordKind::Governance, &entry.encode()) };
-    operation(seat, call, async |_| at(world, seat, async |node| node.member.govern(entry).await).await.map(written)).await
+    operation(seat, call, async |_| handle(world, seat, async |node| node.actors.govern(entry).await).await.map(written)).await
 }
 
 /// The beacon that the node offers to guests.

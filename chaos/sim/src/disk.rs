@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use dstack_actors::ceremony::ShareFiles;
 use dstack_ledger::Leaf;
-use dstack_member::ports::Files;
+use dstack_ledger::start::Marker;
+use dstack_member::ports::{Files, StartRecords};
 use dstack_protocol::{Epoch, Generation, NodeIndex, RootTag, Seat, Wire as _, log};
 use dstack_raft::LeafSink;
 use dstack_rules::Event;
@@ -35,9 +36,9 @@ pub(crate) struct Disk {
     pub(crate) files: BTreeMap<String, Vec<u8>>,
     shares: BTreeMap<(Epoch, Generation, Option<RootTag>, NodeIndex), [u8; 32]>,
     pub(crate) node_key: [u8; 32],
-    /// Whether this node ever took part, and whether the present store is one that its peers confirmed.
+    /// Whether a node has used its key on this disk.
     pub(crate) took_part: bool,
-    pub(crate) confirmed: bool,
+    pub(crate) marker: Option<Marker>,
 }
 
 impl Disk {
@@ -47,7 +48,7 @@ impl Disk {
 
     /// What a restart leaves on a platform that cannot seal: only the public files.
     pub(crate) fn unsealed(&self) -> Self {
-        Self { engine: MemoryEngine::new(), shares: BTreeMap::new(), node_key: random::bytes(), confirmed: false, ..self.clone() }
+        Self { engine: MemoryEngine::new(), shares: BTreeMap::new(), node_key: random::bytes(), marker: None, ..self.clone() }
     }
 
     /// The keys and shares, without the log.
@@ -170,6 +171,25 @@ impl LeafSink for Mounted {
             disk.next_leaf = disk.next_leaf.max(size);
             Ok(())
         })
+    }
+}
+
+impl StartRecords for Mounted {
+    fn keep_key(&self) -> anyhow::Result<()> {
+        if self.disk.borrow().took_part {
+            return Ok(());
+        }
+        Ok(self.change(Port::File, |disk| {
+            disk.took_part = true;
+            Ok(())
+        })?)
+    }
+
+    fn keep_marker(&self, marker: Option<Marker>) -> anyhow::Result<()> {
+        Ok(self.change(Port::File, |disk| {
+            disk.marker = marker;
+            Ok(())
+        })?)
     }
 }
 

@@ -3,6 +3,7 @@
 //! Each process has its own tokio runtime. In every step of virtual time the runtimes run in a drawn order, each until it is idle. Dropping a
 //! runtime ends all tasks of the process, those of openraft included.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -28,20 +29,37 @@ pub(crate) struct Process {
     pub(crate) seat: Seat,
     pub(crate) runtime: Handle,
     pub(crate) paused: AtomicBool,
+    /// Whether it runs beside the process that the machine's process manager has started.
+    pub(crate) is_second: bool,
     is_honest: bool,
     alive: AtomicBool,
 }
 
 impl Process {
     pub(crate) fn start(seat: Seat, is_honest: bool) -> Arc<Self> {
+        Self::spawn(seat, is_honest, false)
+    }
+
+    /// Its ports record nothing, because the rules know one process on each seat. They see what it does to the others.
+    pub(crate) fn start_second(seat: Seat) -> Arc<Self> {
+        Self::spawn(seat, false, true)
+    }
+
+    fn spawn(seat: Seat, is_honest: bool, is_second: bool) -> Arc<Self> {
         let runtime = runtime();
-        let process = Arc::new(Self { seat, runtime: runtime.handle().clone(), paused: false.into(), is_honest, alive: true.into() });
+        let process =
+            Arc::new(Self { seat, runtime: runtime.handle().clone(), paused: false.into(), is_second, is_honest, alive: true.into() });
         PROCESSES.borrow().push((Arc::clone(&process), Arc::new(runtime)));
         process
     }
 
     pub(crate) fn of(seat: Seat) -> Option<Arc<Self>> {
-        PROCESSES.borrow().iter().map(|(process, _)| process).find(|process| process.seat == seat && process.is_alive()).cloned()
+        PROCESSES
+            .borrow()
+            .iter()
+            .map(|(process, _)| process)
+            .find(|process| process.seat == seat && !process.is_second && process.is_alive())
+            .cloned()
     }
 
     /// The process whose code is running; `None` for clients and faults.
@@ -119,4 +137,17 @@ fn runtime() -> Runtime {
 async fn step() {
     yield_now().await;
     yield_now().await;
+}
+
+/// The seats that have a second process, and whether that is mute.
+pub(crate) static TAKEN: SyncCell<BTreeMap<Seat, bool>> = SyncCell::new(BTreeMap::new());
+
+/// Whether a second process may take the seat at any time, so that no other fault may rely on its node.
+pub(crate) fn is_contested(seat: Seat) -> bool {
+    TAKEN.borrow().get(&seat) == Some(&false)
+}
+
+/// Whether the second process of `seat` only answers.
+pub(crate) fn is_mute(seat: Seat) -> bool {
+    TAKEN.borrow().get(&seat) == Some(&true)
 }

@@ -206,7 +206,7 @@ async fn restore_disk(world: World) {
 pub(crate) fn put_back(world: World, seat: Seat, backup: Disk) -> bool {
     let has_same_key = world.plan.seals(seat) && world.disk(seat, |disk| disk.node_key) == backup.node_key;
     let is_only_fault = world.census.borrow().lost.is_empty() && world.plan.liar.is_none();
-    let is_restored = backup.confirmed && has_same_key && is_only_fault && world.seats().contains(&seat) && world.write_off(seat);
+    let is_restored = backup.marker.is_some() && has_same_key && is_only_fault && world.seats().contains(&seat) && world.write_off(seat);
     if is_restored {
         let _down = inject("restored disk", &[seat], Effect::Down);
         world.replace_disk(seat, |_| backup);

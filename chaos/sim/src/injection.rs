@@ -23,6 +23,10 @@ pub(crate) enum Effect {
         both_ways: bool,
         how: Impairment,
     },
+    /// The host connects `peers` with the second process of the node's seat, and no longer with the first.
+    Routed {
+        peers: Vec<Seat>,
+    },
     /// The nodes are killed and stay down.
     Down,
     /// The first of the nodes passes `port` this many times. The next time all of them are killed, and stay down.

@@ -8,7 +8,7 @@
 //! - `plan`, `node`, `world`: the cluster.
 //! - `census`, `shares`: who holds which share.
 //! - `guest`, `clients`, `workload`, `operators`, `rotation`: its users.
-//! - `faults`, `liars`, `stories`: what happens to it.
+//! - `faults`, `liars`, `thief`, `forgery`, `stories`: what happens to it.
 //! - `run`, `batch`, `seeds`: one run, many, and the fixed ones.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a defect of the simulator fails its run")]
 
@@ -19,6 +19,7 @@ mod clients;
 mod disk;
 mod executor;
 mod faults;
+mod forgery;
 mod guest;
 mod heap;
 mod injection;
@@ -31,12 +32,15 @@ mod plan;
 mod platform;
 mod proposals;
 mod random;
+mod revocations;
 mod rotation;
 mod run;
+mod second_process;
 mod seeds;
 mod shares;
 mod stories;
 mod system;
+mod thief;
 mod timeline;
 mod wire;
 mod workload;

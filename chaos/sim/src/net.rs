@@ -3,23 +3,24 @@
 //! Each request travels on its own, so requests overtake each other. A caller that gives up cancels the handler once that news arrives.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use dstack_actors::ports::{Later, Peers};
+use dstack_actors::ports::{Later, Log, Peers, read};
 use dstack_member::known_seats::KnownSeats;
 use dstack_member::latency::{Latencies, measured};
 use dstack_member::ports::{HostAnswer, Network};
+use dstack_protocol::governance::Object;
 use dstack_protocol::{Refusal, RefusalCode, Seat};
 use dstack_raft::transport::Call;
-use dstack_raft::{RpcKind, Transport, TransportError};
+use dstack_raft::{Reply, RpcKind, Transport, TransportError};
 use dstack_rules::Event;
 use futures::TryFutureExt as _;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::cell::SyncCell;
-use crate::executor::{Process, sleep};
+use crate::executor::{Process, is_mute, sleep};
 use crate::injection::{self, Effect, Impairment, Port, survives};
 use crate::random::{between, chance};
 use crate::timeline;
@@ -27,7 +28,8 @@ use crate::wire::{self, AppendResponse, Failure, Request, Response, Route, Vote,
 
 type Handler = Arc<dyn Fn(Arc<Request>) -> Later<Response> + Send + Sync>;
 
-static LISTENERS: SyncCell<BTreeMap<Seat, (Link, Handler)>> = SyncCell::new(BTreeMap::new());
+/// By seat, and by whether the process is the second on it.
+static LISTENERS: SyncCell<BTreeMap<(Seat, bool), (Link, Handler)>> = SyncCell::new(BTreeMap::new());
 
 /// One process's end of the network.
 #[derive(Clone)]
@@ -38,41 +40,60 @@ pub(crate) struct Link {
     latency_ms_max: u64,
     latencies: Arc<Mutex<Latencies>>,
     last_vote: Arc<SyncCell<(u64, u16)>>,
+    /// The applied state, once Raft runs.
+    pub(crate) log: Arc<OnceLock<Weak<dyn Log>>>,
 }
 
 impl Link {
     pub(crate) fn new(process: Arc<Process>, node_key: [u8; 32], known: Arc<KnownSeats>, latency_ms_max: u64) -> Self {
-        Self { process, node_key, known, latency_ms_max, latencies: Arc::default(), last_vote: Arc::default() }
+        Self { process, node_key, known, latency_ms_max, latencies: Arc::default(), last_vote: Arc::default(), log: Arc::default() }
     }
 
     pub(crate) fn listen(&self, handler: Handler) {
-        let _earlier = LISTENERS.borrow().insert(self.process.seat, (self.clone(), handler));
+        let _earlier = LISTENERS.borrow().insert((self.process.seat, self.process.is_second), (self.clone(), handler));
     }
 
     pub(crate) async fn send(&self, to: Seat, route: Route, body: Vec<u8>, timeout: Duration) -> Response {
+        self.ask(to, route, body, timeout).await.map(|reply| reply.body)
+    }
+
+    async fn ask(&self, to: Seat, route: Route, body: Vec<u8>, timeout: Duration) -> Result<Reply, Failure> {
         let request = Request { from: self.process.seat, node_key: self.node_key, to, route, body };
         tokio::time::timeout(timeout, self.exchange(request)).await.unwrap_or(Err(Failure::Timeout))
     }
 
-    async fn exchange(&self, mut request: Request) -> Response {
+    /// Whether this node refuses to dial `seat`, because it is revoked and not being restored.
+    fn has_cut_off(&self, seat: Seat) -> bool {
+        let Some(log) = self.log.get().and_then(Weak::upgrade) else { return false };
+        let object = Object::Seat(seat);
+        read(&*log, |state| state.governance.revoked.contains(&object) && self.known.unrevokes.standing(state).contains(&object))
+            == Ok(true)
+    }
+
+    async fn exchange(&self, mut request: Request) -> Result<Reply, Failure> {
         if !survives(&self.process, Port::Send) || !alter_request(&mut request) {
             return std::future::pending().await;
         }
         let (from, to) = (request.from, request.to);
         // A handshake succeeds only if each side knows the seat of the other.
         let connects = |peer: &Self| peer.process.is_alive() && self.known.get().grant(to).and(peer.known.get().grant(from)).is_some();
-        let listener = LISTENERS.borrow().get(&to).cloned().filter(|(peer, _)| connects(peer));
+        let has_route = if self.process.is_second { !is_mute(from) } else { !is_routed(from, to) };
+        let listener = LISTENERS
+            .borrow()
+            .get(&(to, is_routed(to, from)))
+            .cloned()
+            .filter(|(peer, _)| has_route && connects(peer) && !self.has_cut_off(to));
         let Some((peer, handler)) = listener.filter(|_| impaired(from, to, |how| matches!(how, Impairment::Refuse)).is_none()) else {
             sleep(1 + self.latency_ms_max).await;
             return Err(Failure::Unreachable);
         };
-        let (reply, answer) = oneshot::channel();
+        let ((reply, answer), node_key) = (oneshot::channel(), peer.node_key);
         peer.process.runtime.clone().spawn(async move { peer.serve(handler, Arc::new(request), reply).await });
         let response = match answer.await.unwrap_or(Err(Failure::Broken)) {
             Err(Failure::Timeout) => Err(Failure::Timeout),
             response => self.travel(to, from).await.and(response),
         };
-        if matches!(response, Err(Failure::Timeout)) { std::future::pending().await } else { response }
+        if matches!(response, Err(Failure::Timeout)) { std::future::pending().await } else { response.map(|body| Reply { node_key, body }) }
     }
 
     async fn serve(&self, handler: Handler, request: Arc<Request>, mut reply: oneshot::Sender<Response>) {
@@ -163,7 +184,7 @@ impl Link {
 impl Transport for Link {
     fn call(&self, seat: Seat, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Call<'_> {
         let to = seat.0;
-        Box::pin(self.send(seat, Route::Raft(kind), body, timeout).map_err(move |failure| match failure {
+        Box::pin(self.ask(seat, Route::Raft(kind), body, timeout).map_err(move |failure| match failure {
             Failure::Unreachable => TransportError::Closed { to, detail: "connection refused".to_owned() },
             Failure::Broken => TransportError::Broken { to, detail: "connection reset".to_owned() },
             Failure::Timeout => TransportError::Timeout { to, timeout_ms: timeout.as_millis() as u64 },
@@ -196,8 +217,12 @@ impl Peers for Link {
 
 impl Network for Link {
     fn ask_host(&self, seat: Seat, path: &'static str, timeout: Duration) -> Later<Option<HostAnswer>> {
-        let answer = Peers::post(self, seat, path, Vec::new(), timeout);
-        Box::pin(async move { Some(HostAnswer { host: [seat.0 as u8; 32], body: answer.await.ok()? }) })
+        let this = self.clone();
+        let sent = self.process.runtime.spawn(async move { this.ask(seat, Route::Peer(path), Vec::new(), timeout).await });
+        Box::pin(async move {
+            let Reply { node_key, body } = sent.await.ok()?.ok()?;
+            Some(HostAnswer { host: [seat.0 as u8; 32], node_key, body })
+        })
     }
 
     fn probe(&self, seat: Seat, path: &'static str, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
@@ -208,6 +233,11 @@ impl Network for Link {
         let connected = self.post_now(seat, Route::Connect, Vec::new(), timeout, None);
         Box::pin(async move { connected.await.map(drop).map_err(|refusal| refusal.got) })
     }
+}
+
+/// Whether `peer` is connected with the second process of `seat`.
+fn is_routed(seat: Seat, peer: Seat) -> bool {
+    injection::find(seat, |effect| matches!(effect, Effect::Routed { peers } if peers.contains(&peer)).then_some(())).is_some()
 }
 
 /// The first impairment of packets from `from` to `to` that `select` matches.

@@ -8,7 +8,8 @@ use dstack_actors::combine::Combine;
 use dstack_actors::ports::{Now, read};
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_actors::verifier::VerifierPool;
-use dstack_member::joining::{FirstRun, join};
+use dstack_ledger::start::Phase;
+use dstack_member::joining::join;
 use dstack_member::known_seats::KnownSeats;
 use dstack_member::{ActorParts, Actors, Member, Parts, tasks};
 use dstack_protocol::governance::Object;
@@ -27,7 +28,7 @@ use dstack_threshold::node_key::NodeKey;
 
 use crate::disk::{self, Mounted};
 use crate::executor::{Process, sleep};
-use crate::injection::{self, Effect, Port};
+use crate::injection::{self, Effect};
 use crate::net::Link;
 use crate::plan::Plan;
 use crate::platform::Platform;
@@ -72,12 +73,12 @@ async fn live(
     started: impl FnOnce(Arc<Node>),
 ) -> anyhow::Result<String> {
     let (process, seat) = (&mounted.process, mounted.process.seat);
-    let (mut key, unconfirmed) = {
+    let (mut key, phase) = {
         let mut disk = mounted.disk.borrow();
-        if !disk.confirmed && disk.has_records() {
+        if disk.marker.is_none() && disk.has_records() {
             *disk = disk.without_log();
         }
-        (disk.node_key, (!disk.confirmed).then_some(FirstRun(!disk.took_part)))
+        (disk.node_key, Phase::at_start(disk.marker, !disk.took_part))
     };
     let store = LogStore::on_engine(Box::new(mounted.clone()), &RecordKey::new(Secret::take(&mut [1; 32])), None)?;
     let (term, leader) = store.read_vote()?.map(|bytes| Vote::from_stored(&bytes)).map_or((0, 0), |vote| (vote.term, vote.seat));
@@ -104,13 +105,14 @@ async fn live(
         raft: RaftConfig { log_kept_entries: plan.log_kept_entries, ..RaftConfig::default() },
         newest_format,
         checkpoint_every_entries: 200,
-        has_records: unconfirmed.is_none(),
+        phase,
         seals: mounted.seals,
         accept_share_loss: mounted.seals,
         is_onboarded: Box::new(|| false),
         writer: Arc::new(writer),
         sink: Box::new(mounted.clone()),
         files: Arc::new(mounted.clone()),
+        records: Arc::new(mounted.clone()),
         transport: Arc::new(link.clone()),
         network: Arc::new(link.clone()),
         evidence: Arc::new(DeviceEvidence(Arc::clone(&platform.machines[&seat]))),
@@ -119,6 +121,7 @@ async fn live(
         runtime: process.runtime.clone(),
     };
     let (member, effects) = Member::start(parts).await?;
+    link.log.get_or_init(|| Arc::downgrade(&member.log));
     let (guests, nodes, leaves) = (Arc::clone(platform), Arc::clone(platform), mounted.clone());
     let parts = ActorParts {
         verifier: VerifierPool::start(1, 256, Arc::new(move |evidence, _, now| guests.verify(evidence, now)), Arc::clone(&now)),
@@ -146,19 +149,13 @@ async fn live(
     duties.spawn(Arc::clone(&node).observe());
     started(node);
 
-    let record_confirmed = || {
-        Ok(mounted.change(Port::File, |disk| {
-            (disk.confirmed, disk.took_part) = (true, true);
-            Ok(())
-        })?)
-    };
     let (mut fork, mut halt) = (member.heads.watch_fork(), member.raft.watch_halt());
     tokio::select! {
         biased;
         Ok(fork) = fork.wait_for(Option::is_some) => Ok(fork.clone().unwrap()),
         Ok(halt) = halt.wait_for(Option::is_some) => Err(halt.clone().unwrap().into()),
         too_old = member.outdated() => Err(too_old.into()),
-        Err(error) = join(&member, unconfirmed, record_confirmed) => Err(error),
+        Err(error) = join(&member) => Err(error),
     }
 }
 
@@ -176,7 +173,13 @@ impl Node {
     async fn answer(self: Arc<Self>, request: Arc<Request>) -> Response {
         let Request { from, node_key, to, route, body } = &*request;
         let refused = |code| Err(Failure::Refused(Refusal::new(code, "a node in force", format!("seat {from}"))));
-        if self.read(|state| state.governance.revoked.contains(&Object::Seat(*from))) == Ok(true) {
+        let is_revoked = self.read(|state| state.governance.revoked.contains(&Object::Seat(*from))) == Ok(true);
+        let is_restored = || match *route {
+            Route::Raft(kind) => self.member.hears_while_restored(kind, *from, node_key),
+            Route::Peer(path) => self.member.answers_while_restored(path, *from, node_key),
+            Route::Connect => false,
+        };
+        if is_revoked && !is_restored() {
             return refused(RefusalCode::NodeRevoked);
         }
         match *route {

@@ -36,6 +36,10 @@ impl Log for Intercepted {
         self.log.show(read)
     }
 
+    fn received_size(&self) -> u64 {
+        self.log.received_size()
+    }
+
     fn applied(&self) -> watch::Receiver<u64> {
         self.log.applied()
     }

@@ -17,7 +17,7 @@ use crate::random::{between, chance, pick, shuffled};
 use crate::rotation::Step;
 use crate::stories::Story;
 use crate::world::{Machines, World};
-use crate::{disk, liars, logs, operators, rotation, shares, system, timeline, workload};
+use crate::{disk, forgery, liars, logs, operators, revocations, rotation, second_process, shares, system, thief, timeline, workload};
 
 static WORLD: OnceLock<World> = OnceLock::new();
 
@@ -38,7 +38,7 @@ pub(crate) fn simulate(seed: u64, story: Option<&Story>) -> History {
         spawn_local(workload::prepare(world));
         match script {
             Some(script) => script(world).await,
-            None => swarm(world).await,
+            None => swarm(world, seed).await,
         }
         workload::finish(world).await;
     });
@@ -64,12 +64,25 @@ pub(crate) fn arguments(seed: u64, story: Option<&str>, call: Option<u64>) -> Ve
     std::iter::once(seed.to_string()).chain(story.into_iter().chain(call).flatten()).collect()
 }
 
+/// Whether operators revoke seats in this run. It takes no draw and spares the first seeds, so that these keep the runs that find the
+/// planted bugs.
+fn revokes_seats(seed: u64, plan: &Plan) -> bool {
+    seed > 1000 && matches!(seed % 8, 3 | 4) && plan.liar.is_none()
+}
+
 /// Injects a few kinds of fault again and again. With all kinds at once, the cluster would rarely get far enough to show a bug.
-async fn swarm(world: World) {
+async fn swarm(world: World, seed: u64) {
     let mut kinds: Vec<Script> = shuffled(faults::ALL.to_vec());
     kinds.truncate(pick(&[2, 4, 8, 16]));
     if !world.plan.roots.is_empty() && chance(40) {
         kinds.insert(0, |world| Box::pin(faults::interrupt_resharing(world)));
+    }
+    if !world.plan.roots.is_empty() && chance(25) {
+        kinds.push(|world| Box::pin(forgery::some_fields_are_forged(world)));
+    }
+    // This takes no random number, so the other seeds draw what they drew before these faults existed.
+    if seed % 5 == 3 {
+        kinds.extend(second_process::FAULTS.repeat(kinds.len().div_ceil(4)));
     }
     if world.plan.liar.is_some() {
         liars::draw(world, &mut kinds);
@@ -81,8 +94,18 @@ async fn swarm(world: World) {
     if !world.plan.roots.is_empty() && chance(6) {
         running.spawn_local(faults::interrupt_sealing(world));
     }
+    // A liar would add its share to those of the thief.
+    if !world.plan.roots.is_empty() && world.plan.liar.is_none() && world.plan.reserve == 0 && chance(25) {
+        running.spawn_local(async move {
+            workload::ready().await;
+            thief::visits(world).await;
+        });
+    }
     if world.plan.reserve > 0 {
         running.spawn_local(operators::change_rosters(world));
+    }
+    if revokes_seats(seed, &world.plan) {
+        running.spawn_local(revocations::repeat(world));
     }
     if world.plan.rotates {
         // A replacement takes longer than the faults last. So that they also meet its later steps, they may wait until one is due.
@@ -106,6 +129,9 @@ async fn swarm(world: World) {
         sleep(between(1, pause_ms_max)).await;
     }
     running.shutdown().await;
+    if revokes_seats(seed, &world.plan) {
+        revocations::finish(world).await;
+    }
     if world.plan.reserve == 0 && chance(20) {
         faults::switch_off(world, pick(&world.seats()));
     }

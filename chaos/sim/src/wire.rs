@@ -111,6 +111,7 @@ pub(crate) struct Position {
     pub(crate) followed: (u64, u64),
     pub(crate) last_leader: (u64, u64),
     pub(crate) voters: Vec<Vec<u16>>,
+    pub(crate) committed_index: Option<u64>,
 }
 
 pub(crate) fn encode(message: &impl Serialize) -> Vec<u8> {

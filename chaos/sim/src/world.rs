@@ -16,7 +16,7 @@ use dstack_threshold::node_key::NodeKey;
 use crate::cell::SyncCell;
 use crate::census::Census;
 use crate::disk::{Disk, Mounted};
-use crate::executor::{Process, sleep, until};
+use crate::executor::{Process, is_contested, sleep, until};
 use crate::injection;
 use crate::node::{self, Node};
 use crate::plan::Plan;
@@ -97,7 +97,7 @@ impl Machines {
                 machine.disk.borrow().files.entry(ROSTER_FILE.to_owned()).or_insert(file);
             }
             let process = Process::start(seat, self.plan.liar != Some(seat));
-            let kept_records = !machine.disk_replaced.swap(false, Relaxed) && machine.disk.borrow().confirmed;
+            let kept_records = !machine.disk_replaced.swap(false, Relaxed) && machine.disk.borrow().marker.is_some();
             process.record(Event::Started { node: seat, kept_records });
             let mounted = Mounted { disk: Arc::clone(&machine.disk), process: Arc::clone(&process), seals };
             let running = process.runtime.spawn(async move {
@@ -135,7 +135,8 @@ impl Machines {
 
     /// Writes off the records and shares of `seat` if enough other honest nodes keep theirs, and returns whether it did.
     pub(crate) fn write_off(&self, seat: Seat) -> bool {
-        let others = self.honest().into_iter().filter(|other| *other != seat && self.is_confirmed(*other)).collect();
+        let others =
+            self.honest().into_iter().filter(|other| *other != seat && self.is_confirmed(*other) && !is_contested(*other)).collect();
         let configured = self.honest().into_iter().filter_map(|seat| self.last_node(seat)).map(|node| node.member.raft.configuration().0);
         let mut voter_sets: Vec<_> = configured.flat_map(|configuration| configuration.voters).collect();
         let mut census = self.census.borrow();
@@ -150,7 +151,7 @@ impl Machines {
 
     /// Whether the disk holds records that count after a restart.
     pub(crate) fn is_confirmed(&self, seat: Seat) -> bool {
-        self.machines[&seat].disk.borrow().confirmed
+        self.machines[&seat].disk.borrow().marker.is_some()
     }
 
     pub(crate) fn node(&self, seat: Seat) -> Option<Arc<Node>> {

@@ -135,18 +135,6 @@ impl Cluster {
         self.driver().dkg()
     }
 
-    /// Switches the log to the newest format.
-    pub fn upgrade(&self) {
-        let newest = dstack_protocol::upgrade::Format::NEWEST;
-        for (index, key) in (1..).zip(&self.keys) {
-            let due = self.log.read(|state| dstack_ledger::commands::upgrade::statement_due(state, NodeIndex(index), newest));
-            let mut support = due.unwrap();
-            support.sig = key.sign(&support.signed_bytes(&self.id));
-            assert_eq!(self.driver().code(&Command::Support(support)), None);
-        }
-        assert_eq!(self.driver().code(&Command::Upgrade(newest)), None);
-    }
-
     /// The signer of a node's intent batches.
     pub fn author(&self, seat: u16) -> Author {
         Author { cluster_id: self.id, node_key: Arc::clone(&self.keys[usize::from(seat) - 1]) }

@@ -80,6 +80,7 @@ impl Node {
         verifiers: usize,
         authority: Option<(Authority, OsImages)>,
     ) -> Self {
+        cluster.log.confirm_for(&shares);
         let log = cluster.log.node(seat == 1);
         let port: Arc<dyn Log> = log.clone();
         let now = TestNow::at(cluster.log_time());

@@ -1,13 +1,15 @@
 //! Replacement for Raft: one ledger behind a mutex, shared by all nodes.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use dstack_actors::ports::{Later, Log};
 use dstack_actors::receipt_cache::ReceiptCache;
+use dstack_actors::share_holder::ShareHolderPool;
 use dstack_audit::{MemoryTree, make_receipt};
+use dstack_guard::Sharings;
 use dstack_ledger::Leaf;
 use dstack_ledger::{ClusterDefinition, Effect, KmsMachine};
 use dstack_protocol::command::{Command, CommandAnswer};
@@ -40,6 +42,9 @@ pub struct SharedLog {
     batches: Mutex<Vec<usize>>,
     heads: Mutex<Vec<Head>>,
     timelocks: Mutex<Vec<[u8; 16]>>,
+    received_size: AtomicU64,
+    /// The holders that trust every state that `apply` makes.
+    trusting: Mutex<Vec<ShareHolderPool>>,
 }
 
 impl SharedLog {
@@ -55,7 +60,21 @@ impl SharedLog {
             batches: Mutex::default(),
             heads: Mutex::default(),
             timelocks: Mutex::default(),
+            received_size: AtomicU64::new(0),
+            trusting: Mutex::default(),
         })
+    }
+
+    /// Has `shares` trust the sharings of this log, now and after each command. It takes the place of the confirmation by holders, which
+    /// `dstack-member` carries out. A state from [`Self::install`] is not trusted by this.
+    pub fn confirm_for(&self, shares: &ShareHolderPool) {
+        self.trusting.lock().unwrap().push(shares.clone());
+        self.confirm(self.machine.lock().unwrap().state());
+    }
+
+    fn confirm(&self, state: Option<&State>) {
+        let Some(sharings) = state.and_then(Sharings::of).filter(|_| self.received_size.load(Ordering::SeqCst) == 0) else { return };
+        self.trusting.lock().unwrap().iter().for_each(|shares| shares.guard_mut().restore(&sharings.to_bytes()));
     }
 
     /// Applies a command as if consensus had committed it.
@@ -72,6 +91,7 @@ impl SharedLog {
                 _ => {}
             }
         }
+        self.confirm(machine.state());
         drop(machine);
         self.applied.send_modify(|count| *count += 1);
         CommandAnswer::decode(&applied.response).unwrap()
@@ -148,6 +168,7 @@ impl SharedLog {
 
     /// Replaces the state, as the snapshot of another history does.
     pub fn install(&self, machine: KmsMachine) {
+        self.received_size.store(machine.received().map_or(0, |head| head.size), Ordering::SeqCst);
         *self.machine.lock().unwrap() = machine;
     }
 
@@ -213,6 +234,10 @@ impl Log for NodeLog {
     fn show(&self, read: &mut dyn FnMut(Option<&State>)) -> Result<(), Refusal> {
         read(self.shared.machine.lock().unwrap().state());
         Ok(())
+    }
+
+    fn received_size(&self) -> u64 {
+        self.shared.received_size.load(Ordering::SeqCst)
     }
 
     fn applied(&self) -> watch::Receiver<u64> {

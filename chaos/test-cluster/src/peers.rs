@@ -15,9 +15,9 @@ pub enum PeerBehaviour {
     Honest(Arc<Holder>),
     Silent,
     Refuses(RefusalCode),
-    /// Accepts every `ask`, and answers each `go` with these bytes.
+    /// Answers each request for a partial with these bytes.
     Replies(Vec<u8>),
-    /// Accepts every `ask`, and refuses each `go` as unknown after this delay.
+    /// Accepts every request without a partial, and refuses each `go` as unknown after this delay.
     RefusesAfter(Duration),
     /// Answers every request by this function of its body.
     Answers(Handler),
@@ -76,7 +76,7 @@ async fn answer(from: NodeIndex, behaviour: PeerBehaviour, path: &'static str, b
         (PeerBehaviour::Answers(handler), _) => handler(&body),
         (PeerBehaviour::Silent, _) => std::future::pending().await,
         (PeerBehaviour::Refuses(code), _) => Err(Refusal::new(code, "nothing", "something")),
-        (PeerBehaviour::Replies(_) | PeerBehaviour::RefusesAfter(_), PATH_PEER_ASK) => Ok(Vec::new()),
+        (PeerBehaviour::RefusesAfter(_), PATH_PEER_PARTIAL | PATH_PEER_UNPROVEN) => Ok(Vec::new()),
         (PeerBehaviour::Replies(bytes), _) => Ok(bytes),
         (PeerBehaviour::RefusesAfter(pause), _) => {
             tokio::time::sleep(pause).await;

@@ -1,7 +1,7 @@
 //! [`Actors`]: the parts of a member that generate roots, release keys and sign, and their answers to other members.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use dstack_actors::adoption::Adoption;
 use dstack_actors::authority::OwnAuthority;
@@ -19,18 +19,22 @@ use dstack_actors::signing::{Signing, claim, signer};
 use dstack_actors::tcb_warnings::TcbWarnings;
 use dstack_actors::verifier::VerifierPool;
 use dstack_ledger::health::Attendance;
+use dstack_protocol::command::CommandAnswer;
+use dstack_protocol::governance::Entry;
 use dstack_protocol::release::{Ask, Go};
+use dstack_protocol::removal::RemovalRequest;
 use dstack_protocol::rpc::{
-    PATH_PEER_APP_EPOCH, PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD,
-    PATH_PEER_MONO, PATH_PEER_PARTIAL, PATH_PEER_PROOFS, PATH_PEER_RETIRE, PATH_PEER_UNPROVEN, PATH_PEER_VIEW,
+    PATH_PEER_APP_EPOCH, PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_CONFIRM, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO,
+    PATH_PEER_HEAD, PATH_PEER_MONO, PATH_PEER_PARTIAL, PATH_PEER_PROOFS, PATH_PEER_REMOVAL, PATH_PEER_RETIRE, PATH_PEER_UNPROVEN,
+    PATH_PEER_VIEW,
 };
 use dstack_protocol::{Refusal, RefusalCode, RootTag, Seat, Wire as _};
 use tokio::task::JoinSet;
 
 use crate::member::Member;
 use crate::ports::{ReadFrontier, ReadLeaf};
-use crate::receipts;
 use crate::tasks::env_combiner;
+use crate::{receipts, sharings};
 
 /// The pools, settings and ports that the actors need beside those of their member.
 pub struct ActorParts {
@@ -61,8 +65,7 @@ pub struct Actors {
 impl Actors {
     pub fn new(member: &Arc<Member>, parts: ActorParts) -> Self {
         let ActorParts { verifier, verify_node, tcb_warnings, authority, shares, share_files, read_leaf, releases_max, .. } = parts;
-        // The pool outlives a log, and the state of the next one may be forged.
-        shares.retire(|_, _| true);
+        shares.begin_log();
         let rebuild = receipts::rebuild(Arc::clone(&member.log), read_leaf, parts.read_frontier);
         let Member { definition, node_key, log, peers, now, heads, receipt_cache, runtime, .. } = &**member;
         let (cluster_id, seat) = (*definition.cluster_id(), member.seat);
@@ -95,7 +98,7 @@ impl Actors {
             evidence: Arc::clone(&member.evidence),
             verify_node,
             silent: Arc::new(move || known.get().others(seat).into_iter().filter(|seat| reachability.silent(*seat).is_some()).collect()),
-            trust: Arc::clone(&member.share_trust) as _,
+            save_trust: sharings::saver(member),
             shares,
             files: share_files,
             roots: &RootTag::ALL,
@@ -123,8 +126,10 @@ impl Actors {
         let (member, parts) = (Arc::clone(&self.member), self.ceremony.clone());
         async move {
             // A forged key generation in an unconfirmed state would replace the real shares.
-            member.confirmed.wait().await;
-            ceremony::run(parts).await;
+            member.until_confirmed().await;
+            sharings::begin(&member, &parts.shares);
+            let (confirm, compare) = (sharings::confirm(&member, &parts), sharings::compare(&member, &parts));
+            tokio::join!(biased; compare, ceremony::run(parts.clone()), confirm);
         }
     }
 
@@ -167,6 +172,8 @@ impl Actors {
                 self.holding()?;
                 self.holder.partial(Ask::decode(body)?, index()?, path == PATH_PEER_UNPROVEN).await
             }
+            PATH_PEER_CONFIRM => sharings::answer(&self.member, self.holder.shares(), body),
+            PATH_PEER_REMOVAL => self.member.sign_removal(&RemovalRequest::decode(body)?, self.keeps_share()).map(Vec::from),
             PATH_PEER_APP_EPOCH => self.coordinator.confirm_app_epoch(body).await.map(Vec::from),
             PATH_PEER_VIEW => views()?.sign(seat, body).await.map(Vec::from),
             PATH_PEER_PROOFS => views()?.proofs_used(seat, body).await,
@@ -176,6 +183,19 @@ impl Actors {
             }
             _ => self.signing.answer(index()?, path, body).await,
         }
+    }
+
+    /// Records an entry of the operators.
+    ///
+    /// # Errors
+    /// The code with which `apply` rejects it, or the refusal of the proposal.
+    pub async fn govern(&self, entry: Entry) -> Result<CommandAnswer, Refusal> {
+        self.member.govern(entry, self.keeps_share()).await
+    }
+
+    /// Whether the cluster can count on this node's share.
+    fn keeps_share(&self) -> bool {
+        self.holder.shares().in_use().is_some() && !self.is_leaving.load(Ordering::Relaxed)
     }
 
     /// This node as the combiner of partials, in legacy and env-key mode.

@@ -5,26 +5,24 @@
 //! the tree head of their latest checkpoint, and trusts its state once `n − majority + 1` of them report its own. At least one of these
 //! took part in every majority. Until then it serves nothing and signs no tree head, clock reading or vouch.
 //!
-//! The voters are those of the received state, which may be forged too. A share therefore needs more: see [`crate::share_trust`].
+//! The voters are those of the received state, which may be forged too. A share therefore needs more: see [`crate::sharings`].
 //!
 //! Source: architecture.md §7 "Snapshots"; ADR 0055.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
 use dstack_actors::ports::read;
+use dstack_ledger::start::{Step, Tenure, confirmations_needed, counts_in_raft};
 use dstack_protocol::command::Command;
 use dstack_protocol::log::Head;
 use dstack_protocol::rpc::PATH_PEER_CHECKPOINT;
 use dstack_protocol::state::State;
-use dstack_protocol::{Seat, Wire, wire_layout};
-use dstack_raft::intersecting;
+use dstack_protocol::{Refusal, RefusalCode, Seat, Wire as _};
 use tracing::{error, info};
 
 use crate::member::Member;
-use crate::share_trust::Transcripts;
 
 const ASK_EVERY: Duration = Duration::from_millis(250);
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -58,44 +56,16 @@ fn compare(own: &[Head], latest: &Latest, need: usize) -> Verdict {
     latest.values().find(|head| denied(head) && agreed(head)).map_or(Verdict::Unknown, |head| Verdict::Other(Box::new(*head)))
 }
 
-/// The heads that a confirmation may rest on. Heads from before a snapshot prove nothing about it: its sender may have sent a true log
-/// first.
-fn of_this_state(checkpoints: Vec<Head>, received: Option<Head>) -> Vec<Head> {
-    let later = |head: &Head| received.is_none_or(|received| head.size > received.size);
-    checkpoints.into_iter().filter(later).chain(received).collect()
-}
-
-/// A seat's answer: the head of its latest checkpoint, and the sharings that it trusts its state with.
-pub(crate) struct Witness {
-    pub(crate) head: Head,
-    pub(crate) trusted: Transcripts,
-}
-
-wire_layout! {
-    Witness, max Head::BYTES_MAX + Transcripts::BYTES_MAX + 4;
-    head: lp(Head::BYTES_MAX),
-    trusted: lp(Transcripts::BYTES_MAX),
-}
-
-/// Asks the holders of a sharing for a confirmation whenever a share waits for one.
-pub(crate) async fn confirm_with_holders(member: Arc<Member>) {
-    let (trust, mut polls) = (&member.share_trust, 0);
-    let mut awaited = trust.awaited.subscribe();
-    while awaited.changed().await.is_ok() {
-        let sharing = awaited.borrow_and_update().clone();
-        if trust.is_trusted(&sharing) {
-            continue;
-        }
-        if let Err(error) = poll(&member, &sharing.holders, usize::from(sharing.t).max(2)).await {
-            error!(reason = format!("{error:#}"), "this node does not use its share");
-            tokio::time::sleep(PATIENCE).await;
-        }
-        if trust.is_trusted(&sharing) {
-            polls = 0;
-        } else {
-            pause(&member, &mut polls).await;
-        }
-    }
+/// The answer to [`PATH_PEER_CHECKPOINT`]: the head of this node's latest checkpoint.
+///
+/// # Errors
+/// [`RefusalCode::NotReady`] while this node does not trust its own state; [`RefusalCode::NoCert`] if that state has no checkpoint.
+pub(crate) fn answer(member: &Member) -> Result<Head, Refusal> {
+    // The phase changes under the lock of the state, so it is the phase of this very state.
+    let latest = member.raft.with_state(|machine| member.raft.phase().trusts_state().then(|| machine.checkpoints().back().copied()));
+    let unconfirmed = || Refusal::new(RefusalCode::NotReady, "a node that trusts its state", "one that was not confirmed yet");
+    let latest = latest.ok().flatten().ok_or_else(|| unconfirmed().retry_after(500))?;
+    latest.ok_or_else(|| Refusal::new(RefusalCode::NoCert, "a checkpoint", "none yet").retry_after(500))
 }
 
 /// Waits until enough other voters name this node's own head at a checkpoint.
@@ -103,11 +73,16 @@ pub(crate) async fn confirm_with_holders(member: Arc<Member>) {
 /// # Errors
 /// They agree on another one: the received state must go.
 pub(crate) async fn confirm(member: &Member) -> anyhow::Result<()> {
-    let mut polls = 0;
+    let (mut polls, mut has_taken_over) = (0, false);
     loop {
+        if !has_taken_over && take_over(member).await {
+            // That has made a checkpoint, so the next one is not due yet.
+            (polls, has_taken_over) = (2, true);
+        }
         let voters = member.known.get().voters();
-        // One liar could otherwise forge a state with two voters, and confirm it alone.
-        if poll(member, &voters, intersecting(voters.len()).max(2)).await? {
+        // A new seat has had no process that anybody counts.
+        let may_confirm = has_taken_over || member.is_newcomer(member.seat);
+        if poll(member, &voters, confirmations_needed(voters.len()), may_confirm).await? {
             info!(voters = voters.len(), "the others confirmed this node's state");
             return Ok(());
         }
@@ -115,37 +90,55 @@ pub(crate) async fn confirm(member: &Member) -> anyhow::Result<()> {
     }
 }
 
-/// Asks `seats` once and notes those that agree. If `need` of them do, the state is confirmed, and the result is true.
-async fn poll(member: &Member, seats: &BTreeSet<Seat>, need: usize) -> anyhow::Result<bool> {
+/// Has an entry committed after this key's admission, without this seat. False if the key is not admitted yet, or the attempt failed.
+///
+/// A candidate counts the keys of its applied state. One that has the admission in its log, but has not heard of its commit, would still
+/// count the earlier process of this seat; with five nodes, each process could then complete a majority of its own. This entry reaches
+/// a node only together with that commit, and no candidate wins without it.
+async fn take_over(member: &Member) -> bool {
+    if read(&*member.log, |state| Tenure::of(state, member.seat, &member.node_key.public())) != Ok(Tenure::Holds) {
+        return false;
+    }
+    // A new leader may not know of the commit itself. One that has answered a read does.
+    let term = member.raft.status().leadership.term;
+    if member.raft.linearizable_read(ASK_TIMEOUT).await.is_err() {
+        return false;
+    }
+    member.raft.propose(Command::Checkpoint.encode(), PATIENCE).await.is_ok_and(|committed| committed.term == term)
+}
+
+/// Asks `seats` once and notes those that agree. If `need` of them do and `may_confirm`, the state is confirmed, and the result is true.
+async fn poll(member: &Member, seats: &BTreeSet<Seat>, need: usize, may_confirm: bool) -> anyhow::Result<bool> {
     let received = || member.raft.with_state(|machine| machine.received().copied()).ok().flatten();
-    let judged = received();
-    let own = of_this_state(member.heads.checkpoints(), judged);
+    let own = member.raft.with_state(|machine| (machine.received().copied(), Vec::from(machine.checkpoints().clone())));
+    let (judged, own) = own.unwrap_or_default();
     let asked = seats.iter().filter(|seat| **seat != member.seat).map(|seat| async move {
         let answer = member.network.ask_host(*seat, PATH_PEER_CHECKPOINT, ASK_TIMEOUT).await?;
-        Some((answer.host, (*seat, Witness::decode(&answer.body).ok()?)))
+        Some((answer.host, (*seat, answer.node_key, Head::decode(&answer.body).ok()?)))
     });
-    let answers: BTreeMap<_, _> = futures::future::join_all(asked).await.into_iter().flatten().collect();
-    let verdict = compare(&own, &answers.iter().map(|(host, (_, witness))| (*host, witness.head)).collect(), need);
-    if let Verdict::Other(other) = &verdict {
+    let mut answers: BTreeMap<_, _> = futures::future::join_all(asked).await.into_iter().flatten().collect();
+    let judge =
+        |answers: &BTreeMap<_, (_, _, Head)>| compare(&own, &answers.iter().map(|(host, (_, _, head))| (*host, *head)).collect(), need);
+    // Any key may expose a forged state, because such a state names the keys that its forger chose.
+    if let Verdict::Other(other) = judge(&answers) {
         error!(size = other.size, theirs = hex::encode(other.state_root), "received a forged state");
         bail!("the state that this node was sent is not the cluster's: {need} other seats signed another head at size {}", other.size);
     }
+    answers.retain(|_, (seat, key, _)| read(&*member.log, |state| counts_in_raft(state, *seat, key)) == Ok(true));
+    let is_confirmed = may_confirm && judge(&answers) == Verdict::Same;
     // A snapshot that arrived in the meantime was not compared, and any later one needs a cosigned tree head.
     let concluded = member.raft.between_snapshots(|| {
-        let counts = received() == judged && (verdict == Verdict::Same || member.confirmed.get());
+        let counts = received() == judged && (is_confirmed || member.confirmed());
         if counts {
-            let agreeing = answers.values().filter(|(_, witness)| own.contains(&witness.head));
-            member.share_trust.note_witnesses(agreeing.map(|(seat, witness)| (*seat, witness.trusted)).collect());
-            member.confirmed.set();
+            member.raft.advance(Step::HeadConfirmed);
         }
         counts
     });
     Ok(concluded == Some(true))
 }
 
-/// Peers keep only the heads of their current run, and report them only to admitted nodes and to those of new seats. So a new checkpoint may
-/// be needed.
-async fn pause(member: &Member, polls: &mut u32) {
+/// Peers report only their latest checkpoint, and only to admitted nodes and to those of new seats. So a new checkpoint may be needed.
+pub(crate) async fn pause(member: &Member, polls: &mut u32) {
     let holds = |state: &State| state.seats.get(&member.seat).is_some_and(|row| row.node_key == member.node_key.public());
     let is_heard = read(&*member.log, |state| !state.members.is_empty() && holds(state)) == Ok(true) || member.is_newcomer(member.seat);
     *polls = polls.wrapping_add(is_heard.into());
@@ -177,17 +170,6 @@ mod tests {
         assert_eq!(compare(&[old], &latest([old, new]), 2), Verdict::Unknown, "one lies about where it is");
         assert_eq!(compare(&[old], &latest([new, new]), 2), Verdict::Unknown, "it still catches up");
         assert_eq!(compare(&[new, old], &latest([old, new]), 2), Verdict::Same);
-    }
-
-    #[test]
-    fn k1_a_true_log_before_a_forged_snapshot_confirms_nothing_of_it() {
-        let (shared, forged, later) = (head(1), Head { size: 12, ..head(7) }, Head { size: 15, ..head(8) });
-        let others = latest([shared, shared]);
-        assert_eq!(compare(&of_this_state(vec![shared], None), &others, 2), Verdict::Same);
-        assert_eq!(compare(&of_this_state(vec![shared], Some(forged)), &others, 2), Verdict::Unknown);
-        // A state of the same size that is not the one before.
-        assert_eq!(compare(&of_this_state(vec![shared], Some(head(7))), &others, 2), Verdict::Other(Box::new(shared)));
-        assert_eq!(of_this_state(vec![later, shared], Some(forged)), [later, forged]);
     }
 
     #[test]

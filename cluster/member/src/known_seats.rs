@@ -21,12 +21,16 @@ use dstack_protocol::{RefusalCode, Seat, Wire as _};
 use dstack_raft::Electorate;
 use tokio::sync::watch;
 
+use crate::unrevokes::Unrevokes;
+
 /// Shared and current knowledge of the seats. It exists before Raft starts, because verifiers and connections need it.
 pub struct KnownSeats {
     first: Directory,
     /// Held while the directory is extended, so that a slow proof does not overwrite a newer one. Readers do not wait for it.
     extending: Mutex<()>,
     known: watch::Sender<Arc<Known>>,
+    /// The revoked nodes that get a connection again.
+    pub unrevokes: Unrevokes,
 }
 
 /// The knowledge at one moment.
@@ -70,7 +74,8 @@ impl KnownSeats {
     #[must_use]
     pub fn new(definition: &ClusterDefinition) -> Arc<Self> {
         let first = definition.directory();
-        Arc::new(Self { known: watch::Sender::new(Arc::new(Known::new(first.clone(), None))), first, extending: Mutex::default() })
+        let known = watch::Sender::new(Arc::new(Known::new(first.clone(), None)));
+        Arc::new(Self { known, first, extending: Mutex::default(), unrevokes: Unrevokes::default() })
     }
 
     #[must_use]

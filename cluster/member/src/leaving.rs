@@ -3,6 +3,9 @@
 //! A rolling restart that moves on too early stops a dealer of the previous node's repair. With three nodes that cannot seal, that loses
 //! the roots. The wait begins as soon as a peer without a share answers, which is before the log knows of it.
 //!
+//! The node also waits until the log has its report that its old share is erased. That share would otherwise count for ever as one that a
+//! paused VM may hold.
+//!
 //! Never: refuses to stop. A peer that lies delays the stop by a minute.
 
 use std::collections::BTreeSet;
@@ -10,6 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use dstack_actors::ports::read;
+use dstack_ledger::commands::epochs;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -49,7 +53,17 @@ async fn repaired(member: &Member, actors: &Actors) {
                 info!(peer_id = seat.0, wait_s_max = WAIT_MAX.as_secs(), "the stop waits for a repair; a second signal ends the node now");
             }
         }
-        if awaited.is_subset(&attendance.holding) {
+        let erasure = read(&*member.log, |state| {
+            let is_due = state.seats.get(&member.seat).is_some_and(|row| state.resharing.unerased.contains_key(&row.index));
+            // It takes more than `t` holders to finalize an epoch, and `t` to record the report.
+            let margin_needed = i32::from(epochs::kept(state) > 1);
+            (is_due, attendance.margin(state).is_some_and(|margin| margin >= margin_needed))
+        });
+        let (is_erasure_due, is_erasure_possible) = erasure.unwrap_or_default();
+        if is_erasure_due && is_erasure_possible {
+            possible_at = Instant::now();
+        }
+        if awaited.is_subset(&attendance.holding) && !is_erasure_due {
             return;
         }
         if possible_at.elapsed() >= DOUBT_MAX {

@@ -8,25 +8,24 @@ use anyhow::Context as _;
 use dstack_actors::ports::{Evidence, Log, Now, Peers, read};
 use dstack_actors::receipt_cache::ReceiptCache;
 use dstack_ledger::commands::governance::check_proposal;
+use dstack_ledger::start::{Marker, Phase};
 use dstack_ledger::{ClusterDefinition, KmsMachine, view};
 use dstack_policy::governance as quorum;
-use dstack_protocol::governance::Entry;
+use dstack_protocol::governance::{ActionKind, Entry};
 use dstack_protocol::upgrade::{Format, TooOld};
 use dstack_protocol::{Refusal, RefusalCode, Seat};
 use dstack_raft::{LeafSink, RaftConfig, RaftHandle, SnapshotCheck, Transport};
-use dstack_storage::LogWriter;
+use dstack_storage::{LogStore, LogWriter};
 use dstack_threshold::node_key::NodeKey;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::confirmed::Confirmed;
 use crate::known_seats::{Applied, KnownSeats, ROSTER_FILE};
 use crate::observer::{Effects, LateHeads, Observer};
-use crate::ports::{Files, Network, NodeVerifier};
+use crate::ports::{Files, Network, NodeVerifier, StartRecords};
 use crate::raft_log::RaftLog;
 use crate::restart::Wait;
 use crate::seat_claim::{Claim, Claimant};
-use crate::share_trust::TrustedSharings;
 use crate::tasks::beacons::Beacons;
 use crate::tasks::reachability::Reachability;
 use crate::tasks::reconfiguration::Absences;
@@ -46,9 +45,8 @@ pub struct Parts {
     pub newest_format: Format,
     /// Raft entries since the last snapshot after which a leader proposes a checkpoint.
     pub checkpoint_every_entries: u64,
-    /// Whether the store holds records of this node that were confirmed once. They may be those of an older disk, so the member abstains
-    /// until [`crate::joining::join`] succeeds in either case.
-    pub has_records: bool,
+    /// From [`Phase::at_start`]. The member abstains until [`crate::joining::join`] has brought it further.
+    pub phase: Phase,
     /// Shared with the verifier and the connections.
     pub known: Arc<KnownSeats>,
     /// Whether shares and records survive a restart.
@@ -61,6 +59,7 @@ pub struct Parts {
     pub writer: Arc<LogWriter>,
     pub sink: Box<dyn LeafSink>,
     pub files: Arc<dyn Files>,
+    pub records: Arc<dyn StartRecords>,
     /// Carries Raft's RPCs; `network` carries all others.
     pub transport: Arc<dyn Transport>,
     pub network: Arc<dyn Network>,
@@ -91,11 +90,12 @@ pub struct Member {
     pub(crate) newest_format: Format,
     pub(crate) too_old: watch::Sender<Option<TooOld>>,
     pub(crate) wait: Wait,
-    pub(crate) share_trust: Arc<TrustedSharings>,
+    pub(crate) store: Arc<LogStore>,
     pub(crate) absences: Absences,
     pub(crate) verifier: Arc<dyn NodeVerifier>,
     pub(crate) files: Arc<dyn Files>,
-    pub(crate) confirmed: Arc<Confirmed>,
+    pub(crate) records: Arc<dyn StartRecords>,
+    pub(crate) marker: Mutex<Option<Marker>>,
     pub(crate) beacons: Arc<Beacons>,
     pub(crate) timelocks: Arc<Timelocks>,
     pub(crate) checkpoint_every_entries: u64,
@@ -114,7 +114,7 @@ impl Member {
             tracing::warn!(%code, path = %files.location().join(ROSTER_FILE).display(), "the stored roster is ignored");
         }
         let of_raft = Arc::clone(&known);
-        let share_trust = Arc::new(TrustedSharings::load(Arc::clone(parts.writer.store()))?);
+        let store = Arc::clone(parts.writer.store());
 
         let receipt_cache = Arc::new(ReceiptCache::default());
         let late_heads = Arc::default();
@@ -132,7 +132,8 @@ impl Member {
             observer: Arc::new(observer),
             transport: parts.transport,
             now: Arc::clone(&now),
-            votes: false,
+            node_key: node_key.public(),
+            phase: parts.phase,
             vouched: snapshot_check(Arc::clone(&late_heads)),
             electorate: Some(Arc::new(move || of_raft.get().electorate())),
         };
@@ -141,10 +142,9 @@ impl Member {
         let log: Arc<dyn Log> = Arc::new(RaftLog::new(raft.clone(), progress, Arc::clone(&reachability), runtime.clone()));
         let peers: Arc<dyn Peers> = network.clone();
 
-        let confirmed = Arc::new(Confirmed::new(parts.has_records));
         let signatory = Signatory { cluster_id, seat, node_key: Arc::clone(&node_key) };
         let heads =
-            TreeHeads::new(signatory, Arc::clone(&log), Arc::clone(&peers), Arc::clone(&known), Arc::clone(&files), Arc::clone(&confirmed));
+            TreeHeads::new(signatory, Arc::clone(&log), Arc::clone(&peers), Arc::clone(&known), Arc::clone(&files), raft.watch_phase());
         late_heads.get_or_init(|| Arc::downgrade(&heads));
         heads.load();
         let beacons = Arc::new(Beacons {
@@ -191,12 +191,13 @@ impl Member {
             known,
             newest_format: parts.newest_format,
             too_old: watch::Sender::new(None),
-            wait: Wait::new(parts.has_records)?,
-            share_trust,
+            wait: Wait::new()?,
+            store,
             absences: Absences::default(),
             verifier,
             files,
-            confirmed,
+            records: parts.records,
+            marker: Mutex::new(parts.phase.marker(None)),
             beacons,
             timelocks,
             checkpoint_every_entries,
@@ -208,8 +209,8 @@ impl Member {
     /// Checks that this node may serve requests that depend on the log.
     ///
     /// # Errors
-    /// [`RefusalCode::Fork`], [`RefusalCode::NodeRevoked`], [`RefusalCode::NoVacancy`] once it is retired, or [`RefusalCode::NotReady`]
-    /// while its state is unconfirmed.
+    /// [`RefusalCode::Fork`], [`RefusalCode::NodeRevoked`], [`RefusalCode::NoVacancy`] once it is retired,
+    /// [`RefusalCode::NotAdmitted`] once another key has its seat, or [`RefusalCode::NotReady`] while its state is unconfirmed.
     pub fn serving(&self) -> Result<(), Refusal> {
         if let Some(fork) = self.heads.watch_fork().borrow().clone() {
             return Err(Refusal::new(RefusalCode::Fork, "one log", fork));
@@ -225,11 +226,28 @@ impl Member {
         if is_retired {
             return Err(Refusal::new(RefusalCode::NoVacancy, "a node with a seat", format!("seat {} is retired", self.seat)));
         }
+        self.check_confirmed()
+    }
+
+    /// Checks that this node may answer from its state, whether or not it is in force.
+    ///
+    /// # Errors
+    /// [`RefusalCode::NotReady`].
+    pub fn check_confirmed(&self) -> Result<(), Refusal> {
         if let Some(waiting) = self.waiting() {
             let expected = "records that the other nodes confirmed since this node started";
             return Err(Refusal::new(RefusalCode::NotReady, expected, waiting.waits_for).retry_after(500));
         }
-        if self.confirmed() {
+        if self.raft.phase() == Phase::Replaced {
+            return Err(Refusal::new(
+                RefusalCode::NotAdmitted,
+                "the process that has this seat",
+                "one whose seat went to another node key",
+            ));
+        }
+        // While a cluster forms there is nothing yet that a liar could have taken away. A forged state can lack members and still name
+        // the roots whose shares a rejoining node holds.
+        if self.confirmed() || read(&*self.log, |state| state.members.is_empty() && state.roots.is_empty()).unwrap_or(true) {
             return Ok(());
         }
         let expected = "a state that enough other seats confirmed since this node started without its own";
@@ -254,7 +272,7 @@ impl Member {
     /// Brings the known seats up to the applied state.
     pub(crate) fn refresh_known(&self) {
         let (configuration, follows) = (self.raft.configuration().0, self.follows_leader());
-        self.known.follow(read(&*self.log, |state| Applied::of(state, &configuration, self.confirmed.is_authentic(), follows)).ok());
+        self.known.follow(read(&*self.log, |state| Applied::of(state, &configuration, self.raft.phase().is_authentic(), follows)).ok());
     }
 
     /// Whether this node can become a holder without an operator's help.
@@ -264,10 +282,17 @@ impl Member {
         is_shut_out != Ok(true) && self.serving().err().is_none_or(|refusal| refusal.code == RefusalCode::NotReady)
     }
 
-    /// Whether this node trusts the state that it has. While a cluster forms there is nothing yet that a liar could have taken away.
+    /// Whether this node trusts the state that it has. Inside [`read`], the answer holds for the state that is read.
     pub fn confirmed(&self) -> bool {
-        // A forged state can lack members and still name the roots whose shares a rejoining node holds.
-        self.confirmed.get() || read(&*self.log, |state| state.members.is_empty() && state.roots.is_empty()).unwrap_or(true)
+        self.raft.phase().trusts_state()
+    }
+
+    /// Returns once this node trusts a state that has members. From then on, only a cosigned snapshot replaces the state of a node that
+    /// has a seat.
+    pub async fn until_confirmed(&self) {
+        let mut phase = self.raft.watch_phase();
+        // This cannot fail while `self` holds the sender.
+        drop(phase.wait_for(|phase| phase.trusts_state() && phase.is_authentic()).await);
     }
 
     /// This node's clock minus the cluster's time, ms. `None` without a leader, because the latest beacon may then be of any age.
@@ -280,15 +305,26 @@ impl Member {
     /// # Errors
     /// The code with which `apply` would reject it.
     pub fn check_entry(&self, entry: &Entry) -> Result<(), Refusal> {
+        self.check_entry_with(entry, false)
+    }
+
+    /// As [`Self::check_entry`], for an entry that may come with a valid proof of removal.
+    pub(crate) fn check_entry_with(&self, entry: &Entry, has_proof: bool) -> Result<(), Refusal> {
         let verdict = read(&*self.log, |state| {
-            let clocks = view::clock_keys(state);
-            let context = view::governance(state, self.definition.cluster_id(), &clocks, entry);
+            let clocks = view::timekeepers(state);
+            let mut context = view::governance(state, self.definition.cluster_id(), &clocks, entry);
+            context.stops &= !has_proof;
             check_proposal(state, entry).map(|()| quorum::check(&state.governance, entry, context))
         })??;
         verdict.map_err(|code| match (code, entry) {
             (RefusalCode::BadApproval, Entry::Propose { approvals, .. } | Entry::Approve { approvals, .. }) => {
                 let keys: Vec<String> = approvals.iter().map(|approval| hex::encode(approval.operator)).collect();
                 Refusal::new(code, "valid signatures of operators", format!("those of {}", keys.join(", ")))
+            }
+            // While the log is stopped, an operator has no other way to learn the version.
+            (RefusalCode::StaleVersion, Entry::Propose { action, .. }) if action.kind == ActionKind::Unrevoke => {
+                let version = read(&*self.log, |state| quorum::version(&state.governance, &action.object)).unwrap_or_default();
+                Refusal::new(code, format!("base version {version}"), action.base_version.to_string())
             }
             _ => Refusal::new(code, "an entry that the log accepts", "rejected before it was proposed"),
         })

@@ -15,7 +15,6 @@ use dstack_protocol::state::{SeatRow, State};
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire as _};
 use dstack_raft::RpcKind;
 
-use crate::confirmation::Witness;
 use crate::member::Member;
 use crate::seat_claim::Claim;
 use crate::tasks::reachability::Answer;
@@ -35,7 +34,11 @@ impl Member {
     /// As [`Self::is_admitted`], for a request to `path`. The node of a new seat must have its state confirmed before it is admitted, so it
     /// may ask for tree heads, which are public.
     pub fn may_ask(&self, path: &str, seat: Seat, node_key: &[u8; 32]) -> bool {
-        self.is_admitted(seat, node_key) || (matches!(path, PATH_PEER_CHECKPOINT | PATH_PEER_COSIGNED_HEAD) && self.is_newcomer(seat))
+        // A process that was replaced needs a confirmation too, before it erases its shares.
+        path == dstack_protocol::rpc::PATH_PEER_CONFIRM
+            || self.is_admitted(seat, node_key)
+            || (matches!(path, PATH_PEER_CHECKPOINT | PATH_PEER_COSIGNED_HEAD) && self.is_newcomer(seat))
+            || self.answers_while_restored(path, seat, node_key)
     }
 
     pub(crate) fn is_newcomer(&self, seat: Seat) -> bool {
@@ -47,6 +50,9 @@ impl Member {
     /// revoked, because its log may be the only one that can win (ADR 0041).
     pub fn is_admitted_to(&self, kind: RpcKind, seat: Seat, node_key: &[u8; 32]) -> bool {
         if self.is_admitted(seat, node_key) || (kind == RpcKind::ReadIndex && self.is_newcomer(seat)) {
+            return true;
+        }
+        if self.hears_while_restored(kind, seat, node_key) {
             return true;
         }
         let is_former = |state: &State| {
@@ -74,10 +80,10 @@ impl Member {
                 let missing = || Refusal::new(RefusalCode::NoCert, format!("a certificate of size {size}"), "none here");
                 Ok(self.heads.cosigned_at(size).ok_or_else(missing)?.encode())
             }
-            PATH_PEER_CHECKPOINT => Ok(Witness { head: self.heads.checkpoint()?, trusted: self.share_trust.own() }.encode()),
+            PATH_PEER_CHECKPOINT => Ok(crate::confirmation::answer(self)?.encode()),
             PATH_PEER_RETIRE => Ok(self.sign_retirement(&Retirement::decode(body)?)?.encode()),
             PATH_PEER_CLOCK => {
-                self.serving()?;
+                self.check_keeps_time()?;
                 Ok(self.beacons.reading(ClockAsk::decode(body)?)?.encode(self.definition.cluster_id()))
             }
             PATH_PEER_MONO => {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use dstack_actors::ports::{Later, Peers};
 use dstack_audit::Frontier;
 use dstack_ledger::Leaf;
+use dstack_ledger::start::Marker;
 use dstack_protocol::ceremony::AdmitBody;
 use dstack_protocol::genesis::AllowedNode;
 use dstack_protocol::{Refusal, Seat, UnixMillis};
@@ -16,9 +17,10 @@ pub type ReadLeaf = Box<dyn Fn(u64) -> Option<Leaf> + Send + Sync>;
 /// A Merkle frontier of the audit log whose size is at most the given one, and as near to it as this node can tell.
 pub type ReadFrontier = Box<dyn Fn(u64) -> Option<Frontier> + Send + Sync>;
 
-/// A peer's answer, with the host identity that the evidence of its connection proves.
+/// A peer's answer, with the host identity and the node key that its connection proves.
 pub struct HostAnswer {
     pub host: [u8; 32],
+    pub node_key: [u8; 32],
     pub body: Vec<u8>,
 }
 
@@ -47,6 +49,21 @@ pub trait Files: Send + Sync {
 
     /// The folder, for messages to operators.
     fn location(&self) -> &Path;
+}
+
+/// The durable records from which the next start derives its phase.
+pub trait StartRecords: Send + Sync {
+    /// Notes that the node key is about to be used, so that no later start is blank. Only the first call writes.
+    ///
+    /// # Errors
+    /// The note cannot be written; the key must not be used.
+    fn keep_key(&self) -> anyhow::Result<()>;
+
+    /// Replaces the marker in the sealed store.
+    ///
+    /// # Errors
+    /// The marker cannot be written; the node must end.
+    fn keep_marker(&self, marker: Option<Marker>) -> anyhow::Result<()>;
 }
 
 /// Verification of the evidence of nodes. Calls may compute for milliseconds.

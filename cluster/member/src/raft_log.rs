@@ -92,6 +92,10 @@ impl Log for RaftLog {
         self.raft.with_state(|machine| read(machine.state())).map_err(|stopped| of_stopped(&stopped))
     }
 
+    fn received_size(&self) -> u64 {
+        self.raft.received_size()
+    }
+
     fn applied(&self) -> watch::Receiver<u64> {
         self.progress.applied.clone()
     }

@@ -8,9 +8,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dstack_actors::ports::read;
+use dstack_ledger::start::Step;
 use dstack_protocol::resume::Resume;
 use dstack_protocol::{Refusal, RefusalCode};
-use dstack_raft::{Electorate, Restart, Stopped};
+use dstack_raft::{Electorate, Restart};
 use dstack_threshold::node_key::verify;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -35,19 +36,19 @@ pub struct Waiting {
     logged: String,
 }
 
-/// [`Waiting`] while it lasts.
-pub(crate) struct Wait(Mutex<Option<Waiting>>);
+/// The details of the wait. The phase tells whether it lasts.
+pub(crate) struct Wait(Mutex<Waiting>);
 
 impl Wait {
-    pub(crate) fn new(has_records: bool) -> anyhow::Result<Self> {
+    pub(crate) fn new() -> anyhow::Result<Self> {
         let mut start_id = [0; 32];
         getrandom::fill(&mut start_id).map_err(|error| anyhow::anyhow!("randomness: {error}"))?;
         let waits_for = "the reports of the other nodes".to_owned();
         let waiting = Waiting { start_id, waits_for, approvals: BTreeSet::new(), since: Instant::now(), logged: String::new() };
-        Ok(Self(Mutex::new(has_records.then_some(waiting))))
+        Ok(Self(Mutex::new(waiting)))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Waiting>> {
+    fn lock(&self) -> MutexGuard<'_, Waiting> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -55,7 +56,7 @@ impl Wait {
 impl Member {
     /// `Some` until this node knows that its records are not those of an older disk.
     pub fn waiting(&self) -> Option<Waiting> {
-        self.wait.lock().clone()
+        self.raft.phase().is_restarting().then(|| self.wait.lock().clone())
     }
 
     /// Takes an operator's consent to go on with the reports of a bare majority.
@@ -68,9 +69,10 @@ impl Member {
         if !is_operator || !verify(&consent.operator, &signed, &consent.sig) {
             return Err(Refusal::new(RefusalCode::BadApproval, "a signature by an operator in force", hex::encode(consent.operator)));
         }
-        let mut wait = self.wait.lock();
-        let waiting = wait.as_mut().filter(|waiting| (consent.seat, consent.start_id) == (self.seat, waiting.start_id));
-        let waiting = waiting.ok_or_else(|| Refusal::new(RefusalCode::StaleVersion, "a start of this node that waits", "another"))?;
+        let mut waiting = self.wait.lock();
+        if !self.raft.phase().is_restarting() || (consent.seat, consent.start_id) != (self.seat, waiting.start_id) {
+            return Err(Refusal::new(RefusalCode::StaleVersion, "a start of this node that waits", "another"));
+        }
         if waiting.approvals.insert(consent.operator) {
             warn!(operator = hex::encode(consent.operator), "an operator consents that this node goes on, although its disk may be old");
         }
@@ -79,15 +81,14 @@ impl Member {
 
     /// Returns once this node votes, and has applied everything that was committed before its start.
     pub(crate) async fn confirm_records(&self, once_voting: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
-        // The caller watches for a fork or a stopped Raft separately.
-        let Ok(()): Result<(), Stopped> = self.raft.confirm_records(self).await else { return Ok(()) };
+        self.raft.confirm_records(self).await?;
         once_voting.await?;
         while let Err(error) = self.raft.linearizable_read(READ_PATIENCE).await {
             self.waits(format!("a leader: {error}"));
             tokio::time::sleep(READ_PAUSE).await;
         }
-        self.confirmed.set();
-        let waited = self.wait.lock().take().map(|waiting| waiting.since.elapsed()).unwrap_or_default();
+        self.raft.advance(Step::CaughtUp);
+        let waited = self.wait.lock().since.elapsed();
         info!(elapsed_ms = waited.as_millis(), "the others confirmed this node's records");
         Ok(())
     }
@@ -105,8 +106,7 @@ impl Restart for Member {
     }
 
     fn waits(&self, reason: String) {
-        let mut wait = self.wait.lock();
-        let Some(waiting) = wait.as_mut() else { return };
+        let mut waiting = self.wait.lock();
         let class: String = reason.chars().filter(|char| !char.is_ascii_digit()).collect();
         if waiting.since.elapsed() >= WARN_AFTER && waiting.logged != class {
             warn!(reason, "this node may have started on an old disk, and waits; start the other nodes, or see `dstack cluster resume`");

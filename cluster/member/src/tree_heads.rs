@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use dstack_actors::ports::{CertifiedHeads, Log, Peers, read};
 use dstack_audit::{CertifiedHead, Fork, HeadTally, HeadVote, SignerSet};
+use dstack_ledger::start::Phase;
 use dstack_ledger::{KmsMachine, view};
 use dstack_protocol::log::{CosignedTreeHead, Head, SignedTreeHead};
 use dstack_protocol::rpc::{PATH_PEER_COSIGNED_HEAD, PATH_PEER_HEAD};
@@ -18,7 +19,6 @@ use dstack_threshold::node_key::NodeKey;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
-use crate::confirmed::Confirmed;
 use crate::known_seats::KnownSeats;
 use crate::ports::Files;
 
@@ -52,7 +52,7 @@ pub struct TreeHeads {
     peers: Arc<dyn Peers>,
     known: Arc<KnownSeats>,
     files: Arc<dyn Files>,
-    confirmed: Arc<Confirmed>,
+    phase: watch::Receiver<Phase>,
     book: Mutex<Book>,
     fork: watch::Sender<Option<String>>,
 }
@@ -109,18 +109,18 @@ impl Book {
 }
 
 impl TreeHeads {
-    /// Nothing is signed before this node trusts its state (`confirmed`).
+    /// Nothing is signed before this node trusts its state.
     pub(crate) fn new(
         signatory: Signatory,
         log: Arc<dyn Log>,
         peers: Arc<dyn Peers>,
         known: Arc<KnownSeats>,
         files: Arc<dyn Files>,
-        confirmed: Arc<Confirmed>,
+        phase: watch::Receiver<Phase>,
     ) -> Arc<Self> {
         let Signatory { cluster_id, seat, node_key } = signatory;
         let (fork, _) = watch::channel(None);
-        Arc::new(Self { cluster_id, seat, node_key, log, peers, known, files, confirmed, book: Mutex::default(), fork })
+        Arc::new(Self { cluster_id, seat, node_key, log, peers, known, files, phase, book: Mutex::default(), fork })
     }
 
     /// Set once, when this node saw two histories that cannot both be true.
@@ -130,7 +130,9 @@ impl TreeHeads {
 
     /// Signs a head that became due, counts the signature and pushes it to the peers.
     pub async fn due(&self, head: Head) {
-        let index = self.note_own(head).filter(|_| self.confirmed.get());
+        // A snapshot may have replaced the state since the head became due. Whoever confirmed the snapshot has not confirmed that head.
+        let is_confirmed = self.phase.borrow().trusts_state() && head.size > self.log.received_size();
+        let index = self.note_own(head).filter(|_| is_confirmed);
         self.compare_with_earlier(&head);
         let signed = index.map(|index| SignedTreeHead { head, index, sig: self.node_key.sign(&head.signed_bytes(&self.cluster_id)) });
         signed.into_iter().for_each(|signed| self.take(signed));
@@ -332,34 +334,13 @@ impl TreeHeads {
         self.files.read(&file_name(size)).as_ref() == Some(&bytes) || self.files.write(&file_name(size), &bytes).is_ok()
     }
 
-    /// This node's heads at checkpoints, newest first.
-    pub fn checkpoints(&self) -> Vec<Head> {
-        self.book().own.values().rev().filter(|head| head.state_root != [0; 32]).copied().collect()
-    }
-
-    /// The head that this node signed at its latest checkpoint, for a node that lost its state.
-    ///
-    /// # Errors
-    /// [`RefusalCode::NotReady`] while this node does not trust its own state; [`RefusalCode::NoCert`] where it came to none in this run.
-    pub fn checkpoint(&self) -> Result<Head, Refusal> {
-        if !self.confirmed.get() {
-            return Err(
-                Refusal::new(RefusalCode::NotReady, "a node that trusts its state", "one that was not confirmed yet").retry_after(500)
-            );
-        }
-        self.checkpoints()
-            .first()
-            .copied()
-            .ok_or_else(|| Refusal::new(RefusalCode::NoCert, "a checkpoint", "none in this run").retry_after(500))
-    }
-
     /// Checks, before a snapshot is installed, that its head is cosigned. Its signers must follow from admissions that signers known here
     /// vouched for (`KmsMachine::restored`). A node that does not trust its state yet knows no signers: see `confirmation.rs`.
     ///
     /// # Errors
     /// A text for operators: no cosigned tree head was found, or none verifies.
     pub async fn vouch_for(&self, received: &KmsMachine) -> Result<(), String> {
-        if !self.confirmed.is_authentic() {
+        if !self.phase.borrow().is_authentic() {
             return Ok(());
         }
         let (Some(head), Some(state)) = (received.received(), received.state()) else { return Err("a snapshot of nothing".to_owned()) };
@@ -420,7 +401,7 @@ impl TreeHeads {
 
     /// Fetches from peers the cosigned tree heads that are missing for beacons of the state, the latest checkpoint and a `received` snapshot.
     pub async fn fetch_missing(&self, received: Option<u64>) {
-        let checkpoint = self.checkpoints().first().map(|head| head.size);
+        let checkpoint = self.book().own.values().rfind(|head| head.state_root != [0; 32]).map(|head| head.size);
         let wanted = self.wanted();
         let missing: BTreeSet<u64> = {
             let book = &mut *self.book();

@@ -11,9 +11,11 @@ pub(crate) const METRICS: &[(&str, &str, &str, &str)] = &[
         "kms_node_alarm",
         "gauge",
         "alarm",
-        "1 while the alarm is raised: NO_MARGIN, OLD_SHARES_KEPT, REFRESH_OVERDUE, BACKUP_UNPROVED, JOIN_STALLED or BUILDS_MIXED.",
+        "1 while the alarm is raised: NO_MARGIN, OLD_SHARES_KEPT, OLD_SHARES_SUFFICE, REFRESH_OVERDUE, BACKUP_UNPROVED, \
+         JOIN_STALLED or BUILDS_MIXED.",
     ),
     ("kms_node_epoch_age_seconds", "gauge", "", "Log time since the shares were last replaced."),
+    ("kms_node_old_shares_max", "gauge", "", "Most holders of one past epoch that have not reported an erasure a minute after its end."),
     ("kms_node_share_epoch", "gauge", "", "Epoch of the share in use; 0 without one."),
     (
         "kms_node_clock_skew_seconds",

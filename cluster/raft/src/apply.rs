@@ -14,7 +14,11 @@ use std::{
     time::Duration,
 };
 
-use dstack_ledger::{DeferredSnapshot, Effect, EntryId, KmsMachine, Leaf};
+use dstack_ledger::{
+    DeferredSnapshot, Effect, EntryId, KmsMachine, Leaf,
+    start::{Observation, Phase, Step, Tenure},
+};
+use dstack_protocol::Seat;
 use dstack_runtime::blocking;
 use futures::{Stream, StreamExt as _};
 use openraft::{
@@ -41,12 +45,18 @@ const COSIGNING_PATIENCE: Duration = Duration::from_secs(10);
 /// The machine and its applied position, shared with the rest of this crate.
 pub(crate) struct State {
     machine: RwLock<KmsMachine>,
+    seat: Seat,
+    node_key: [u8; 32],
+    /// It changes only under the lock of the machine, so no reader sees a state together with the permissions of an earlier one.
+    phase: watch::Sender<Phase>,
     /// Last applied entry; changes after the sink has taken the leaves of that entry.
     applied: watch::Sender<Option<LogId>>,
     /// Index of the last entry that ended at a checkpoint position.
     checkpoint: watch::Sender<u64>,
     /// False while a starting node replays entries that it had already applied.
     live: watch::Sender<bool>,
+    /// Size of the last snapshot that was installed.
+    received_size: watch::Sender<u64>,
 }
 
 /// The machine panicked while it was changed: its state cannot be trusted any more and the process must restart.
@@ -61,12 +71,16 @@ impl From<StateBroken> for io::Error {
 }
 
 impl State {
-    pub(crate) fn new(machine: KmsMachine) -> Self {
+    pub(crate) fn new(machine: KmsMachine, seat: Seat, node_key: [u8; 32], phase: Phase) -> Self {
         Self {
             machine: RwLock::new(machine),
+            seat,
+            node_key,
+            phase: watch::Sender::new(phase),
             applied: watch::Sender::new(None),
             checkpoint: watch::Sender::new(0),
             live: watch::Sender::new(false),
+            received_size: watch::Sender::new(0),
         }
     }
 
@@ -90,8 +104,52 @@ impl State {
         self.checkpoint.subscribe()
     }
 
-    pub(crate) fn go_live(&self) {
+    pub(crate) fn received_size(&self) -> u64 {
+        *self.received_size.borrow()
+    }
+
+    pub(crate) fn go_live(&self) -> Result<(), StateBroken> {
+        let machine = self.read()?;
         self.live.send_replace(true);
+        self.update_phase(&machine, None);
+        Ok(())
+    }
+
+    pub(crate) fn phase(&self) -> Phase {
+        *self.phase.borrow()
+    }
+
+    pub(crate) fn watch_phase(&self) -> watch::Receiver<Phase> {
+        self.phase.subscribe()
+    }
+
+    /// Notes a step of this node's start. On a broken state, nothing is gained any more.
+    pub(crate) fn advance(&self, step: Step) {
+        if let Ok(machine) = self.read() {
+            self.update_phase(&machine, Some(step));
+        }
+    }
+
+    fn update_phase(&self, machine: &KmsMachine, step: Option<Step>) {
+        // A replay passes through the states from before this node's own admission.
+        if !*self.live.borrow() {
+            return;
+        }
+        let seen = Observation::of(machine, self.seat, &self.node_key);
+        self.phase.send_if_modified(|phase| {
+            let next = step.map_or(*phase, |step| phase.after(step)).observing(seen);
+            std::mem::replace(phase, next) != next
+        });
+    }
+
+    /// Whether the answers that `key` gives for `seat` count.
+    pub(crate) fn counts(&self, seat: Seat, key: &[u8; 32]) -> bool {
+        self.read().is_ok_and(|machine| machine.state().is_none_or(|state| dstack_ledger::start::counts_in_raft(state, seat, key)))
+    }
+
+    /// Whether `key` is that of no admission known here, while `seat` has another. This node may have missed its admission.
+    pub(crate) fn is_stranger(&self, seat: Seat, key: &[u8; 32]) -> bool {
+        self.read().is_ok_and(|machine| machine.state().is_some_and(|state| Tenure::of(state, seat, key) == Tenure::Stranger))
     }
 }
 
@@ -144,6 +202,7 @@ impl StateMachine {
                     let mut machine = state.write()?;
                     machine.enter(EntryId { term: log_id.leader_id.term, leader: log_id.leader_id.node_id, index: log_id.index });
                     let applied = machine.apply(&command.0);
+                    state.update_phase(&machine, None);
                     done.leaves.extend(applied.leaves);
                     done.told.push((AppliedAt { index: log_id.index, term: log_id.leader_id.term, replayed }, applied.effects));
                     // A snapshot is the state at a checkpoint position and nothing else (threshold.md §2.6).
@@ -228,7 +287,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.disk.save_snapshot(meta, Arc::clone(&snapshot)).await?;
         let size = restored.size();
         self.leaves.skip_to(size).await?;
-        *self.state.write()? = restored;
+        self.state.received_size.send_replace(size);
+        {
+            let mut machine = self.state.write()?;
+            *machine = restored;
+            self.state.update_phase(&machine, None);
+        }
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.pending = None;

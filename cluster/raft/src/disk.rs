@@ -185,6 +185,13 @@ impl Disk {
         writer.clone().ok_or_else(|| io::Error::other("raft has stopped"))
     }
 
+    /// Returns once the committed position is durable.
+    pub(crate) async fn flush_committed(&self) -> Result<(), io::Error> {
+        let committed = self.tail().committed;
+        let bytes = committed.map(|committed| format::encode_log_id(&committed)).transpose().map_err(damaged)?;
+        self.write(Change::Committed(bytes)).await
+    }
+
     /// The write is not awaited: with an older position on disk, a restarted node only learns more from the leader.
     fn save_committed_now(&self) -> Result<(), io::Error> {
         let committed = {
@@ -222,7 +229,7 @@ impl Disk {
     }
 
     /// The entries of `from..to` that the log has, without a gap. Stops early after `bytes_max` bytes.
-    async fn read(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Entry>, io::Error> {
+    pub(crate) async fn read(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Entry>, io::Error> {
         let (from, to) = {
             let tail = self.tail();
             let (from, to) = tail.clip(from, to);

@@ -7,11 +7,12 @@ use std::{
     collections::BTreeMap,
     sync::{
         Mutex, OnceLock, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
+use dstack_ledger::start::Phase;
 use dstack_protocol::Seat;
 use tokio::{sync::watch, time::Instant};
 
@@ -32,14 +33,8 @@ const ANNOUNCEMENT: Duration = Duration::from_millis(300);
 
 #[derive(Debug)]
 pub(crate) struct Gate {
-    closed: AtomicBool,
-    /// Whether this process needed a confirmation before its first vote.
-    began_closed: bool,
-    /// Whether this node never took part, so that no quorum ever included it.
-    first_run: AtomicBool,
-    /// Whether this process began with its own records, which may be old.
-    restarted: AtomicBool,
-    /// The log that such a node may have had, until its own is as long. It elects no shorter one.
+    phase: watch::Receiver<Phase>,
+    /// The log that a restarted node may have had, until its own is as long. It elects no shorter one.
     floor: Mutex<Option<LogId>>,
     terms_to: AtomicU64,
     until_index: AtomicU64,
@@ -64,12 +59,9 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    pub(crate) fn new(closed: bool) -> Self {
+    pub(crate) fn new(phase: watch::Receiver<Phase>) -> Self {
         Self {
-            closed: AtomicBool::new(closed),
-            began_closed: closed,
-            first_run: AtomicBool::new(false),
-            restarted: AtomicBool::new(false),
+            phase,
             floor: Mutex::default(),
             terms_to: AtomicU64::new(0),
             until_index: AtomicU64::new(0),
@@ -86,32 +78,24 @@ impl Gate {
         }
     }
 
-    pub(crate) fn open(&self, abstention: Abstention) {
+    pub(crate) fn phase(&self) -> Phase {
+        *self.phase.borrow()
+    }
+
+    /// Sets the limits of the votes that this node gives once its phase allows any.
+    pub(crate) fn abstain(&self, abstention: Abstention) {
         self.terms_to.fetch_max(abstention.terms_to, Ordering::SeqCst);
         self.until_index.fetch_max(abstention.until_index, Ordering::SeqCst);
-        self.closed.store(false, Ordering::SeqCst);
     }
 
     /// Whether a vote may be given in `term` by a node that has applied `applied`.
     pub(crate) fn allows(&self, term: u64, applied: u64) -> bool {
-        !self.closed.load(Ordering::SeqCst)
-            && term > self.terms_to.load(Ordering::SeqCst)
-            && applied >= self.until_index.load(Ordering::SeqCst)
+        self.phase().votes() && term > self.terms_to.load(Ordering::SeqCst) && applied >= self.until_index.load(Ordering::SeqCst)
     }
 
     /// The last term in which this node abstains, if it would vote in the next. Only then is an election beyond it worth a leader.
     pub(crate) fn last_abstained_term(&self, applied: u64) -> Option<u64> {
         Some(self.terms_to()).filter(|term| self.allows(term.saturating_add(1), applied))
-    }
-
-    /// Records that this node never took part.
-    pub(crate) fn note_first_run(&self) {
-        self.first_run.store(true, Ordering::SeqCst);
-    }
-
-    /// Records that this node has its own records.
-    pub(crate) fn note_restarted(&self) {
-        self.restarted.store(true, Ordering::SeqCst);
     }
 
     pub(crate) fn set_floor(&self, floor: Option<LogId>) {
@@ -122,24 +106,13 @@ impl Gate {
         *locked(&self.floor)
     }
 
-    /// Whether the stored vote is certainly this node's last.
-    pub(crate) fn trusts_stored_vote(&self) -> bool {
-        !self.began_closed
-    }
-
-    /// Whether this node may have taken part before and lost its records. An empty disk looks like a first run, so that counts only once the
-    /// peers have confirmed it.
-    pub(crate) fn lost_its_state(&self) -> bool {
-        self.began_closed && !(self.first_run.load(Ordering::SeqCst) && self.is_open())
-    }
-
     /// Completeness of this node's records once it has applied `applied`.
     pub(crate) fn record_state(&self, applied: u64) -> RecordState {
         match self.voting(applied) {
             Voting::Votes if self.floor().is_some() => RecordState::Behind,
             Voting::Votes => RecordState::Confirmed,
-            _ if self.first_run.load(Ordering::SeqCst) => RecordState::FirstRun,
-            _ if self.restarted.load(Ordering::SeqCst) => RecordState::Restarted,
+            _ if self.phase() == Phase::Blank => RecordState::FirstRun,
+            _ if self.phase().is_restarting() => RecordState::Restarted,
             _ => RecordState::Unconfirmed,
         }
     }
@@ -147,18 +120,13 @@ impl Gate {
     /// Whether this node votes, and what it waits for.
     pub(crate) fn voting(&self, applied: u64) -> Voting {
         let until_index = self.until_index.load(Ordering::SeqCst);
-        if self.closed.load(Ordering::SeqCst) {
+        if !self.phase().votes() {
             Voting::AwaitingConfirmation
         } else if applied < until_index {
             Voting::CatchingUp { until_index }
         } else {
             Voting::Votes
         }
-    }
-
-    /// Whether this node kept its records, or its peers have confirmed a safe position.
-    pub(crate) fn is_open(&self) -> bool {
-        !self.closed.load(Ordering::SeqCst)
     }
 
     /// Highest term in which this node must not vote.
@@ -289,7 +257,7 @@ mod tests {
 
     #[test]
     fn a_leader_that_contradicted_an_applied_entry_is_cut_off_alone() {
-        let gate = Gate::new(false);
+        let gate = Gate::new(watch::channel(Phase::Member).1);
         gate.cut_off(Seat(2), Contradiction { index: 5, ours: 2, theirs: 5, leader: 2, leader_term: 5 });
         assert!(matches!(gate.check_not_banned(Seat(2)), Err(Refused::CutOff { peer: 2, .. })));
         assert_eq!(gate.check_not_banned(Seat(3)), Ok(()));
@@ -298,10 +266,12 @@ mod tests {
 
     #[test]
     fn gives_no_vote_until_confirmed_caught_up_and_past_the_reported_term() {
-        let gate = Gate::new(true);
+        let (phase, watched) = watch::channel(Phase::Confirmed);
+        let gate = Gate::new(watched);
         assert!(!gate.allows(9, 100));
         assert_eq!((gate.voting(100), gate.record_state(100)), (Voting::AwaitingConfirmation, RecordState::Unconfirmed));
-        gate.open(Abstention { terms_to: 4, until_index: 50 });
+        gate.abstain(Abstention { terms_to: 4, until_index: 50 });
+        phase.send_replace(Phase::Member);
         assert!(!gate.allows(4, 100));
         assert!(!gate.allows(5, 49));
         assert!(gate.allows(5, 50));

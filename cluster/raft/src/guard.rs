@@ -14,6 +14,9 @@ use crate::{
     types::{LeaderId, LogId, Membership, Payload, SnapshotMeta, Vote, node_id},
 };
 
+/// The code of [`Refused::NotCounted`].
+pub const NOT_COUNTED: &str = "raft.not-counted";
+
 /// Reason for refusing a peer's RPC, which then has no effect. The peer is at fault unless a variant states otherwise.
 #[non_exhaustive]
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
@@ -68,6 +71,10 @@ pub enum Refused {
     /// This node restarted and does not vote until it is confirmed. Nobody's fault; retry later.
     #[error("not voting in term {term}: position after a restart is not confirmed")]
     Abstaining { term: u64 },
+    /// This node has processed an append or a snapshot, but must not be counted towards a quorum. Nobody's fault, and the one refusal
+    /// whose RPC has had its effect.
+    #[error("this process follows the log, but does not count for its seat")]
+    NotCounted,
     /// This node's Raft has stopped. Ours to fix.
     #[error("raft on this node has stopped: {detail}")]
     Stopped { detail: String },
@@ -89,6 +96,7 @@ impl Refused {
             Self::Voters { .. } => "raft.voters",
             Self::Snapshot { .. } => "raft.snapshot",
             Self::Abstaining { .. } => "raft.abstaining",
+            Self::NotCounted => NOT_COUNTED,
             Self::Stopped { .. } => "raft.stopped",
         }
     }

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use dstack_ledger::{KmsMachine, reconfiguration::Configuration};
+use dstack_ledger::{KmsMachine, reconfiguration::Configuration, start::Phase};
 use dstack_protocol::{Seat, limits::COMMAND_BYTES_MAX};
 use dstack_ratls::Now;
 use dstack_storage::LogWriter;
@@ -20,7 +20,11 @@ use openraft::{
     async_runtime::watch::WatchReceiver as _,
     errors::{ClientWriteError, Fatal, InitializeError, RaftError},
 };
-use tokio::{sync::watch, task::JoinHandle, time::Instant};
+use tokio::{
+    sync::{mpsc, watch},
+    task::JoinHandle,
+    time::Instant,
+};
 use tracing::{info, warn};
 
 use crate::{
@@ -47,6 +51,7 @@ use crate::{
 
 mod calls;
 mod elections;
+mod feeding;
 mod positions;
 mod test_hooks;
 
@@ -59,6 +64,7 @@ const RETRY_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::
 pub struct Parts {
     /// This node's seat: its Raft node id.
     pub seat: Seat,
+    pub node_key: [u8; 32],
     pub config: RaftConfig,
     /// The writer of the node's store.
     pub writer: Arc<LogWriter>,
@@ -69,9 +75,8 @@ pub struct Parts {
     pub transport: Arc<dyn Transport>,
     /// The wall clock, which only bounds the terms that peers may name.
     pub now: Now,
-    /// Whether this node votes from the start, which is safe only on a disk that nobody can roll back. Otherwise see
-    /// [`RaftHandle::confirm_records`], or [`RaftHandle::confirm`] for a node without records.
-    pub votes: bool,
+    /// From [`Phase::at_start`]. A phase that votes is safe only on a disk that nobody can roll back.
+    pub phase: Phase,
     /// Checks, before a received snapshot is installed, that signers known to this node cosigned its tree head.
     pub vouched: SnapshotCheck,
     /// The seats that must stand behind a leader while this node cannot rely on its own configuration; `None` follows any.
@@ -136,20 +141,23 @@ impl RaftHandle {
     }
 
     async fn build(parts: Parts) -> Result<Self, StartError> {
-        let Parts { seat, config, writer, machine, sink, observer, transport, now, votes, vouched, electorate } = parts;
+        let Parts { seat, node_key, config, writer, machine, sink, observer, transport, now, phase, vouched, electorate } = parts;
         let (heartbeat, election_max) = (Duration::from_millis(config.heartbeat_ms), Duration::from_millis(config.election_max_ms));
         let delay = Duration::from_millis(config.election_min_ms.saturating_sub(RaftConfig::default().election_min_ms));
-        let leader_support = Arc::new(LeaderSupport::new(seat, &transport, election_max));
         let unusable = |detail: String| StartError::Store { detail };
         let config = Arc::new(config.checked()?);
-        let state = Arc::new(State::new(machine));
+        let state = Arc::new(State::new(machine, seat, node_key, phase));
+        let leader_support = Arc::new(LeaderSupport::new(seat, &transport, &state, election_max));
         let disk = Disk::open(writer).map_err(|cause| unusable(cause.to_string()))?;
         disk.check_no_gap().await.map_err(|cause| unusable(cause.to_string()))?;
         let (term_is, term) = watch::channel(0);
         let term_limits = Arc::new(TermLimits::new(now, state.watch_applied(), election_max));
         let reads = Arc::default();
+        let (uncounted, to_feed) = mpsc::channel(64);
         let network = Network {
             seat,
+            state: Arc::clone(&state),
+            uncounted,
             transport: Arc::clone(&transport),
             term,
             term_limits: Arc::clone(&term_limits),
@@ -159,14 +167,13 @@ impl RaftHandle {
         let log = LogStorage::new(disk.clone(), state.watch_applied());
         let leaves = LeafWriter::new(sink, disk.clone());
         let machine = StateMachine::new(Arc::clone(&state), disk.clone(), Arc::clone(&leaves), observer);
-        let raft = Raft::build(node_id(seat), config, network, log, machine).await.map_err(|fatal| unusable(fatal.to_string()))?;
-        if !votes {
-            raft.runtime_config().elect(false);
-        }
-        state.go_live();
+        let raft = Raft::build(node_id(seat), config, network.clone(), log, machine).await.map_err(|fatal| unusable(fatal.to_string()))?;
+        state.go_live().map_err(|broken| unusable(broken.to_string()))?;
+        let votes = state.phase().votes();
+        raft.runtime_config().elect(votes);
         raft.run();
 
-        let gate = Arc::new(Gate::new(!votes));
+        let gate = Arc::new(Gate::new(state.watch_phase()));
         let (leadership_is, leadership) = watch::channel(Leadership::default());
         let (halt_is, halt) = watch::channel(None);
         let tasks = vec![
@@ -179,6 +186,8 @@ impl RaftHandle {
         let (stands, is_retired, tasks) = (votes.into(), false.into(), tasks.into());
         let this = Self { shared: Arc::new(Shared { server, transport, leadership, halt, leaves, stands, is_retired, delay, tasks }) };
         this.keep_task(tokio::spawn(Self::watch_leader(Arc::downgrade(&this.shared), heartbeat, election_max)));
+        this.keep_task(tokio::spawn(Self::watch_vote(Arc::downgrade(&this.shared), this.watch_phase())));
+        this.keep_task(tokio::spawn(Self::feed_uncounted(Arc::downgrade(&this.shared), network, to_feed)));
         Ok(this)
     }
 
@@ -334,6 +343,17 @@ impl RaftHandle {
         self.check_fork()?;
         let machine = self.shared.server.state.read()?;
         Ok(read(&machine))
+    }
+
+    /// A reader of the applied state that still works after a fork, and after this node has stopped. It keeps nothing else alive.
+    pub fn last_state(&self) -> impl Fn() -> Option<dstack_protocol::state::State> + Send + Sync + use<> {
+        let state = Arc::clone(&self.shared.server.state);
+        move || state.read().ok()?.state().cloned()
+    }
+
+    /// The size of the last snapshot that the state was restored from, or 0. It takes no lock, and is never behind the state.
+    pub fn received_size(&self) -> u64 {
+        self.shared.server.state.received_size()
     }
 
     /// Returns once no crash of this node can lose an applied leaf. A follower flushes them, because its leader may have lied that a majority

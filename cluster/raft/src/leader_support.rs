@@ -12,15 +12,17 @@ use std::{
     time::Duration,
 };
 
+use dstack_ledger::start::intersecting;
 use dstack_protocol::Seat;
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::Instant;
 
 use crate::{
+    apply::State,
     guard, rpc,
     transport::{RpcKind, Transport},
     types::{LeaderId, Membership, node_id, seat_of},
-    vote_recovery::{Electorate, Position, RecordState, intersecting},
+    vote_recovery::{Electorate, Position, RecordState},
 };
 
 /// Time limit for one voter's response.
@@ -71,15 +73,17 @@ pub(crate) struct LeaderSupport {
 
 impl LeaderSupport {
     /// `election_max`: longest silence after which a follower becomes a candidate.
-    pub(crate) fn new(own: Seat, transport: &Arc<dyn Transport>, election_max: Duration) -> Self {
-        let transport = Arc::clone(transport);
+    pub(crate) fn new(own: Seat, transport: &Arc<dyn Transport>, state: &Arc<State>, election_max: Duration) -> Self {
+        let (transport, state) = (Arc::clone(transport), Arc::clone(state));
         let ask: Ask = Box::new(move |seat| {
-            let transport = Arc::clone(&transport);
+            let (transport, state) = (Arc::clone(&transport), Arc::clone(&state));
             Box::pin(async move {
                 let body = rpc::encode(&()).ok().filter(|_| seat != own)?;
                 let call = transport.call(seat, RpcKind::Position, body, POLL_TIMEOUT);
-                let bytes = tokio::time::timeout(POLL_TIMEOUT, call).await.ok()?.ok()?;
-                rpc::decode::<Position>(&bytes).ok()
+                let reply = tokio::time::timeout(POLL_TIMEOUT, call).await.ok()?.ok()?;
+                // A node that has missed admissions learns of them only from the leader, so an unknown key may back one. That commits nothing.
+                let may_back = state.counts(seat, &reply.node_key) || state.is_stranger(seat, &reply.node_key);
+                rpc::decode::<Position>(&reply.body).ok().filter(|_| may_back)
             })
         });
         Self { ask, asking: tokio::sync::Mutex::default(), refused: Mutex::default(), patience: 2 * election_max }

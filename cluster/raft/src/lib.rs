@@ -60,5 +60,5 @@ pub use guard::{Abstention, Contradiction, Refused};
 pub use handle::{AppliedWatch, Committed, Parts, RaftHandle, Restart};
 pub use server::{KnownElectorate, SnapshotCheck};
 pub use status::{Halt, Leadership, RaftStatus, Voting};
-pub use transport::{RpcKind, Transport, TransportError};
-pub use vote_recovery::{Confirmation, Electorate, intersecting};
+pub use transport::{Reply, RpcKind, Transport, TransportError};
+pub use vote_recovery::{Confirmation, Electorate};

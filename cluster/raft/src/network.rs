@@ -20,10 +20,14 @@ use openraft::{
     raft::{SnapshotResponse, StreamAppendResult, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse},
 };
 use sha2::{Digest as _, Sha256};
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
 use tracing::warn;
 
 use crate::{
+    apply::State,
     format, guard, metrics,
     pipeline::{self, Outcome, Reads, RoundTrip},
     rpc::{
@@ -31,7 +35,7 @@ use crate::{
         VoteResponse, VoteWire,
     },
     term_limits::TermLimits,
-    transport::{RpcKind, SNAPSHOT_CHUNK_BYTES, Transport, TransportError},
+    transport::{Reply, RpcKind, SNAPSHOT_CHUNK_BYTES, Transport, TransportError},
     types::{LogId, TypeConfig, Vote, node_id, seat_of, vote_for_nobody},
 };
 
@@ -39,8 +43,12 @@ use crate::{
 const SNAPSHOT_REWINDS_MAX: u32 = 4;
 
 /// Makes one connection per peer for openraft.
+#[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) seat: Seat,
+    pub(crate) state: Arc<State>,
+    /// Receives each seat whose process takes the log without being counted.
+    pub(crate) uncounted: mpsc::Sender<Seat>,
     pub(crate) transport: Arc<dyn Transport>,
     /// Our current term, as far as it is known here; only bounds what peers may claim.
     pub(crate) term: watch::Receiver<u64>,
@@ -98,32 +106,24 @@ impl StepDownLimiter {
     }
 }
 
+impl Network {
+    pub(crate) fn peer(&self, target: u64) -> Peer {
+        Peer { network: self.clone(), target, round_trip: RoundTrip::default() }
+    }
+}
+
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, _node: &()) -> Peer {
-        Peer {
-            seat: self.seat,
-            target,
-            transport: Arc::clone(&self.transport),
-            term: self.term.clone(),
-            term_limits: Arc::clone(&self.term_limits),
-            step_down_limiter: Arc::clone(&self.step_down_limiter),
-            reads: Arc::clone(&self.reads),
-            round_trip: RoundTrip::default(),
-        }
+        self.peer(target)
     }
 }
 
 /// Connection to one peer.
 pub(crate) struct Peer {
-    seat: Seat,
+    network: Network,
     target: u64,
-    transport: Arc<dyn Transport>,
-    term: watch::Receiver<u64>,
-    term_limits: Arc<TermLimits>,
-    step_down_limiter: Arc<StepDownLimiter>,
-    reads: Arc<Reads>,
     round_trip: RoundTrip,
 }
 
@@ -132,14 +132,19 @@ fn broken(cause: &dyn std::error::Error) -> RPCError<TypeConfig> {
 }
 
 impl Peer {
-    async fn call(&self, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, RPCError<TypeConfig>> {
+    async fn call(&self, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Result<Reply, RPCError<TypeConfig>> {
+        // openraft counts this node's own log and vote, so a process that has lost its seat must not lead or stand any more.
+        if !self.network.state.phase().votes() {
+            return Err(RPCError::Unreachable(Unreachable::from_string("this process does not count for its seat")));
+        }
         let Some(seat) = seat_of(self.target) else {
             return Err(RPCError::Unreachable(Unreachable::from_string(format!("node id {} is no seat", self.target))));
         };
         // The transport has a timeout too; this one holds even if that fails.
-        let answer = tokio::time::timeout(timeout, self.transport.call(seat, kind, body, timeout)).await;
+        let answer = tokio::time::timeout(timeout, self.network.transport.call(seat, kind, body, timeout)).await;
         let error = match answer {
-            Ok(Ok(bytes)) => return Ok(bytes),
+            Ok(Ok(reply)) => return Ok(reply),
+            Ok(Err(TransportError::Refused { code, .. })) if code == guard::NOT_COUNTED => return Err(self.not_counted()),
             Ok(Err(error)) => error,
             Err(_) => TransportError::Timeout { to: seat.0, timeout_ms: timeout.as_millis() as u64 },
         };
@@ -152,7 +157,7 @@ impl Peer {
                     RpcKind::TransferLeader => RPCTypes::TransferLeader,
                     RpcKind::Append | RpcKind::Propose | RpcKind::ReadIndex | RpcKind::Position => RPCTypes::AppendEntries,
                 },
-                id: node_id(self.seat),
+                id: node_id(self.network.seat),
                 target: self.target,
                 timeout,
             }),
@@ -164,8 +169,20 @@ impl Peer {
         })
     }
 
+    /// Whether the process that gave `reply` is the member of its seat.
+    fn counts(&self, reply: &Reply) -> bool {
+        seat_of(self.target).is_some_and(|seat| self.network.state.counts(seat, &reply.node_key))
+    }
+
+    /// The error for an answer that must not count. To openraft the seat is down, so its process is fed apart from it.
+    fn not_counted(&self) -> RPCError<TypeConfig> {
+        // If the queue is full, the next heartbeat reports the seat again.
+        let _queued = seat_of(self.target).map(|seat| self.network.uncounted.try_send(seat));
+        RPCError::Unreachable(Unreachable::from_string(format!("the process of seat {} does not count yet, or any more", self.target)))
+    }
+
     fn term_max(&self, own: &Vote) -> u64 {
-        self.term_limits.max((*self.term.borrow()).max(own.leader_id.term))
+        self.network.term_limits.max((*self.network.term.borrow()).max(own.leader_id.term))
     }
 
     /// The vote with which this leader steps down, because its peer reports a `newer` one than `own`.
@@ -174,7 +191,7 @@ impl Peer {
             return Err(broken(&io::Error::other("a vote that is not newer")));
         }
         let term = newer.leader_id.term;
-        if !self.step_down_limiter.counts(self.target, Instant::now()) {
+        if !self.network.step_down_limiter.counts(self.target, Instant::now()) {
             warn!(peer_id = self.target, term, "a peer names a newer vote again, and no other does: it is passed over");
             return Err(broken(&io::Error::other("a newer vote that no other peer knows of")));
         }
@@ -183,44 +200,55 @@ impl Peer {
     }
 
     /// Returns the size of the encoded request, and the future that sends it.
-    fn append(&self, request: AppendRequest, timeout: Duration) -> (usize, impl Future<Output = Outcome<AppendResponse>>) {
+    pub(crate) fn append(&self, request: AppendRequest, timeout: Duration) -> (usize, impl Future<Output = Outcome<AppendResponse>>) {
         let body = rpc::encode_append(&request).map_err(|error| broken(&error));
         (body.as_ref().map_or(0, Vec::len), async move { self.send_append(request, body?, timeout).await })
     }
 
     async fn send_append(&self, request: AppendRequest, body: Vec<u8>, timeout: Duration) -> Outcome<AppendResponse> {
-        let bytes = self.call(RpcKind::Append, body, timeout).await?;
-        let wire: AppendResponseWire = rpc::decode(&bytes).map_err(|error| broken(&error))?;
+        let reply = self.call(RpcKind::Append, body, timeout).await?;
+        let wire: AppendResponseWire = rpc::decode(&reply.body).map_err(|error| broken(&error))?;
         let response = AppendResponse::from(wire);
         let sent: Vec<LogId> = request.entries.iter().map(|entry| entry.log_id).collect();
         guard::check_append_response(&sent, request.prev_log_id, &response, self.term_max(&request.vote))
             .map_err(|error| broken(&error))?;
-        let AppendResponse::HigherVote(newer) = response else { return Ok(response) };
+        let AppendResponse::HigherVote(newer) = response else {
+            return if self.counts(&reply) { Ok(response) } else { Err(self.not_counted()) };
+        };
         self.step_down(&request.vote, &newer).map(AppendResponse::HigherVote)
     }
 
     async fn ask_vote(&self, kind: RpcKind, request: &VoteRequest, option: &RPCOption) -> Result<VoteResponse, RPCError<TypeConfig>> {
         let body = rpc::encode_vote_request(request).map_err(|error| broken(&error))?;
-        let bytes = self.call(kind, body, option.soft_ttl()).await?;
-        let mut response = rpc::decode_vote_response(&bytes).map_err(|error| broken(&error))?;
+        let reply = self.call(kind, body, option.soft_ttl()).await?;
+        let mut response = rpc::decode_vote_response(&reply.body).map_err(|error| broken(&error))?;
+        if response.vote_granted && !self.counts(&reply) {
+            return Err(self.not_counted());
+        }
         guard::check_term(&response.vote, self.term_max(&request.vote)).map_err(|error| broken(&error))?;
         // openraft would act on a late pre-vote even after it has voted for another node, and depose that one.
-        let is_in_time = *self.term.borrow() < request.vote.leader_id.term;
+        let is_in_time = *self.network.term.borrow() < request.vote.leader_id.term;
         response.vote_granted &= if kind == RpcKind::PreVote { is_in_time } else { response.vote == request.vote };
         if !response.vote_granted {
             // openraft adopts the vote in a refusal and abandons the election. Term 0 has no such effect.
             let term = response.vote.leader_id.term;
             let our_term = request.vote.leader_id.term.saturating_sub(u64::from(kind == RpcKind::PreVote));
-            let raises = term > our_term && self.term_limits.may_raise(self.target);
+            let raises = term > our_term && self.network.term_limits.may_raise(self.target);
             if raises {
-                self.term_limits.note_raise(self.target);
+                self.network.term_limits.note_raise(self.target);
             }
             response.vote = vote_for_nobody(if raises { term } else { 0 });
         }
         Ok(response)
     }
 
-    async fn send_snapshot(&self, vote: &Vote, meta: &[u8], data: &[u8], option: &RPCOption) -> Result<Vote, StreamingError<TypeConfig>> {
+    pub(crate) async fn send_snapshot(
+        &self,
+        vote: &Vote,
+        meta: &[u8],
+        data: &[u8],
+        chunk_timeout: Duration,
+    ) -> Result<Vote, StreamingError<TypeConfig>> {
         let failed = |error: &dyn std::error::Error| StreamingError::Network(NetworkError::from_string(error));
         let digest: [u8; 32] = Sha256::digest(data).into();
         let wire_vote = VoteWire::try_from(vote).map_err(|error| failed(&error))?;
@@ -236,8 +264,9 @@ impl Peer {
                 bytes: data.get(offset..end).unwrap_or_default(),
             };
             let body = rpc::encode(&chunk).map_err(|error| failed(&error))?;
-            let bytes = self.call(RpcKind::Snapshot, body, option.soft_ttl()).await?;
-            match rpc::decode(&bytes).map_err(|error| failed(&error))? {
+            let reply = self.call(RpcKind::Snapshot, body, chunk_timeout).await?;
+            match rpc::decode(&reply.body).map_err(|error| failed(&error))? {
+                SnapshotResponseWire::Done(_) if !self.counts(&reply) => return Err(self.not_counted().into()),
                 SnapshotResponseWire::Done(vote) => return Ok(vote.into()),
                 SnapshotResponseWire::Next(next) => {
                     let next = usize::try_from(next).unwrap_or(usize::MAX);
@@ -267,7 +296,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>> {
         let this = &*self;
-        let results = pipeline::results(&this.round_trip, &this.reads, requests, move |request| this.append(request, option.soft_ttl()));
+        let results =
+            pipeline::results(&this.round_trip, &this.network.reads, requests, move |request| this.append(request, option.soft_ttl()));
         Box::pin(std::future::ready(Ok(results.boxed())))
     }
 
@@ -290,7 +320,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             format::encode_snapshot_meta(&snapshot.meta).map_err(|error| StreamingError::Network(NetworkError::from_string(error)))?;
         let answered = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            answered = self.send_snapshot(&vote, &meta, &snapshot.snapshot, &option) => answered?,
+            answered = self.send_snapshot(&vote, &meta, &snapshot.snapshot, option.soft_ttl()) => answered?,
         };
         guard::check_term(&answered, self.term_max(&vote)).map_err(|error| StreamingError::Network(NetworkError::from_string(error)))?;
         Ok(SnapshotResponse::new(if answered > vote { self.step_down(&vote, &answered)? } else { answered }))
@@ -302,8 +332,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let body = rpc::encode_transfer(&request).map_err(|error| broken(&error))?;
-        let bytes = self.call(RpcKind::TransferLeader, body, option.soft_ttl()).await?;
-        Ok(match rpc::decode(&bytes).map_err(|error| broken(&error))? {
+        let reply = self.call(RpcKind::TransferLeader, body, option.soft_ttl()).await?;
+        Ok(match rpc::decode(&reply.body).map_err(|error| broken(&error))? {
             TransferResponseWire::Accepted => Ok(()),
             TransferResponseWire::VoteChanged(actual) => {
                 Err(TransferLeaderError::VoteChanged { expected: *request.from_leader(), actual: actual.into() })

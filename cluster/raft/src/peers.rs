@@ -28,7 +28,7 @@ use crate::{
     guard::Refused,
     handle::RaftHandle,
     rpc,
-    transport::{Call, RpcKind, Transport, TransportError},
+    transport::{Call, Reply, RpcKind, Transport, TransportError},
 };
 
 pub const PATH: &str = "/raft/v1";
@@ -72,7 +72,7 @@ impl Peers {
     }
 
     /// Logs when a seat stops responding, when the reason changes and when it responds again, instead of at each heartbeat.
-    fn note(&self, seat: Seat, outcome: &Result<Vec<u8>, TransportError>) {
+    fn note(&self, seat: Seat, outcome: &Result<Reply, TransportError>) {
         let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
         let error = match outcome {
             Ok(_) | Err(TransportError::Refused { .. }) => {
@@ -91,7 +91,7 @@ impl Peers {
         }
     }
 
-    async fn ask(&self, to: Seat, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, TransportError> {
+    async fn ask(&self, to: Seat, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Result<Reply, TransportError> {
         let started = Instant::now();
         let unreachable = |detail: String| TransportError::Unreachable { to: to.0, detail };
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
@@ -104,7 +104,8 @@ impl Peers {
             Err(_) => return Err(unreachable(format!("not connected within {timeout_ms} ms"))),
         }
         let left = timeout.saturating_sub(started.elapsed());
-        let (status, answer) = client.post(&format!("{PATH}/{kind}"), body, left).await.map_err(|error| match error {
+        let answered = client.post_attested(&format!("{PATH}/{kind}"), body.into(), left).await;
+        let (status, answer, _, hello) = answered.map_err(|error| match error {
             PeerError::Timeout { .. } => TransportError::Timeout { to: to.0, timeout_ms },
             error if error.surely_not_done() => unreachable(error.to_string()),
             error => TransportError::Broken { to: to.0, detail: error.to_string() },
@@ -113,7 +114,7 @@ impl Peers {
             if answer.len() > kind.response_bytes_max() {
                 return Err(TransportError::Broken { to: to.0, detail: format!("answer of {} bytes to {kind}", answer.len()) });
             }
-            return Ok(answer.to_vec());
+            return Ok(Reply { node_key: hello.node_key, body: answer.to_vec() });
         }
         let text: String = String::from_utf8_lossy(&answer).chars().take(REFUSAL_CHARS_MAX).collect();
         let (code, detail) = text.split_once('\n').unwrap_or((text.as_str(), ""));
@@ -129,7 +130,7 @@ impl Peers {
     /// # Errors
     /// As [`Transport::call`].
     pub async fn say(&self, to: Seat, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, TransportError> {
-        self.ask(to, kind, body, timeout).await
+        self.ask(to, kind, body, timeout).await.map(|reply| reply.body)
     }
 }
 
@@ -269,7 +270,9 @@ fn status(refused: &Refused) -> StatusCode {
         Refused::Contradicted(_) | Refused::Voters { .. } | Refused::Snapshot { .. } => StatusCode::CONFLICT,
         Refused::TooManyElections { .. } => StatusCode::TOO_MANY_REQUESTS,
         Refused::CutOff { .. } | Refused::Censors { .. } => StatusCode::FORBIDDEN,
-        Refused::Unelected { .. } | Refused::Abstaining { .. } | Refused::Stopped { .. } => StatusCode::SERVICE_UNAVAILABLE,
+        Refused::Unelected { .. } | Refused::Abstaining { .. } | Refused::NotCounted | Refused::Stopped { .. } => {
+            StatusCode::SERVICE_UNAVAILABLE
+        }
     }
 }
 

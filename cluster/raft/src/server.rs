@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use dstack_ledger::{EntryId, KmsMachine};
+use dstack_ledger::{EntryId, KmsMachine, start::Phase};
 use dstack_protocol::{Seat, limits::COMMAND_BYTES_MAX};
 use dstack_runtime::blocking;
 use openraft::{
@@ -84,12 +84,13 @@ impl Server {
     /// Handles one RPC of the authenticated `peer`.
     pub(crate) async fn handle(&self, kind: RpcKind, peer: Seat, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
         let result = self.dispatch(kind, peer, bytes).await;
-        if let Err(refused) = &result {
+        // It is no fault that a node does not count yet.
+        if let Some(refused) = result.as_ref().err().filter(|refused| **refused != Refused::NotCounted) {
             metrics::rpc_refused(kind, refused.code());
             match refused {
                 Refused::Contradicted(contradiction) => error!(peer_id = %peer, %contradiction, "leader contradicts an applied entry"),
                 // The node logs once what it waits for.
-                Refused::Unelected { .. } if !self.gate.is_open() => {}
+                Refused::Unelected { .. } if !self.gate.phase().votes() => {}
                 Refused::Abstaining { .. } | Refused::Stopped { .. } | Refused::CutOff { .. } | Refused::Censors { .. } => {}
                 _ => warn!(peer_id = %peer, rpc = %kind, reason = %refused, "raft rpc refused"),
             }
@@ -108,9 +109,18 @@ impl Server {
             self.gate.check_not_banned(peer)?;
         }
         match kind {
-            RpcKind::Append => self.append(peer, bytes).await,
+            RpcKind::Append => {
+                let response = self.append(peer, bytes).await?;
+                // Even a conflict tells the leader that this node follows it, and so confirms its reads.
+                let is_acknowledgement = !matches!(rpc::decode(&response)?, AppendResponseWire::HigherVote(_));
+                self.withhold(response, is_acknowledgement)
+            }
             RpcKind::Vote | RpcKind::PreVote => self.vote(kind, peer, bytes).await,
-            RpcKind::Snapshot => self.snapshot(peer, bytes).await,
+            RpcKind::Snapshot => {
+                let response = self.snapshot(peer, bytes).await?;
+                let is_acknowledgement = matches!(rpc::decode(&response)?, SnapshotResponseWire::Done(_));
+                self.withhold(response, is_acknowledgement)
+            }
             RpcKind::TransferLeader => self.transfer(peer, bytes).await,
             RpcKind::Propose => self.propose(bytes).await,
             RpcKind::ReadIndex => self.read_index(bytes).await,
@@ -119,6 +129,12 @@ impl Server {
                 Ok(rpc::encode(&self.own_position().await?)?)
             }
         }
+    }
+
+    /// Replaces an acknowledgement that this node must not give. The leader cannot decide that alone: it may have admitted this key while
+    /// other nodes still count the earlier process of the seat.
+    fn withhold(&self, response: Vec<u8>, is_acknowledgement: bool) -> Result<Vec<u8>, Refused> {
+        if is_acknowledgement && !self.gate.phase().acknowledges() { Err(Refused::NotCounted) } else { Ok(response) }
     }
 
     fn our_vote(&self) -> Vote {
@@ -231,11 +247,10 @@ impl Server {
     /// forces a new election, which an honest leader wins with this node's vote.
     async fn check_backed(&self, vote: &Vote) -> Result<Option<Vote>, Refused> {
         let leader = vote.leader_id;
-        let ours = self.our_vote();
-        if self.gate.is_backed(&leader) || (self.gate.trusts_stored_vote() && ours.committed && ours.leader_id == leader) {
+        if self.gate.is_backed(&leader) {
             return Ok(None);
         }
-        let trusts_its_state = self.applied_index() > 0 && self.gate.is_open();
+        let trusts_its_state = self.applied_index() > 0 && self.gate.phase().votes();
         let needed = match self.electorate.as_ref().map(|electorate| electorate()) {
             electorate if trusts_its_state => {
                 let configuration = self.raft.metrics().borrow_watched().membership_config.membership().clone();
@@ -244,7 +259,9 @@ impl Server {
             }
             // This node's configuration is missing or may be old, but the listed seats can be polled. Otherwise a malicious member could
             // capture this node and hold two votes against every leader.
-            Some(electorate) if self.gate.lost_its_state() => RequiredSupport { configuration: None, electorate: Some(electorate) },
+            Some(electorate) if self.gate.phase() != Phase::Founding => {
+                RequiredSupport { configuration: None, electorate: Some(electorate) }
+            }
             // The cluster is being formed.
             _ => return Ok(None),
         };
@@ -467,6 +484,7 @@ impl Server {
             followed: (followed.term, if supports { followed.node_id } else { 0 }),
             last_leader: last.map_or((0, 0), |last| (last.leader_id.term, last.leader_id.node_id)),
             voters: metrics.membership_config.membership().get_joint_config().iter().map(seats).collect(),
+            committed_index: metrics.local_committed.map(|committed| committed.index),
         })
     }
 

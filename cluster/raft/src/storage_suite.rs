@@ -98,7 +98,7 @@ impl StoreBuilder<TypeConfig, Gapless, StateMachine, TempDir> for Builder {
         let dir = tempfile::tempdir().unwrap();
         let key = RecordKey::new(Secret::take(&mut [9; 32]));
         let disk = Disk::open(start_writer(LogStore::open(&StoreConfig::new(self.0, dir.path()), &key).unwrap())).unwrap();
-        let state = Arc::new(State::new(machine_at_a_checkpoint()));
+        let state = Arc::new(State::new(machine_at_a_checkpoint(), dstack_protocol::Seat(1), [0; 32], dstack_ledger::start::Phase::Blank));
         let sink = LeafWriter::new(Box::new(Discard), disk.clone());
         let log = LogStorage::new(disk.clone(), state.watch_applied());
         Ok((dir, Gapless(log), StateMachine::new(state, disk, sink, Arc::new(Discard))))

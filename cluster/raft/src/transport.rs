@@ -123,5 +123,13 @@ pub trait Transport: Send + Sync + 'static {
     fn call(&self, to: Seat, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Call<'_>;
 }
 
-/// An RPC under way. It yields the encoded response.
-pub type Call<'a> = BoxFuture<'a, Result<Vec<u8>, TransportError>>;
+/// An RPC under way.
+pub type Call<'a> = BoxFuture<'a, Result<Reply, TransportError>>;
+
+/// An encoded response, and who gave it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reply {
+    /// The key that the connection of this response has proved. Several processes may answer for one seat.
+    pub node_key: [u8; 32],
+    pub body: Vec<u8>,
+}

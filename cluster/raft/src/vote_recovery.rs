@@ -17,6 +17,7 @@ use std::{
     time::Duration,
 };
 
+use dstack_ledger::start::{blank_reports_needed, confirmations_needed, intersecting};
 use dstack_protocol::Seat;
 use serde::{Deserialize, Serialize};
 
@@ -56,12 +57,6 @@ impl Electorate {
     }
 }
 
-/// The number of nodes that intersect every majority of `voters`: `n − majority + 1`.
-#[must_use]
-pub fn intersecting(voters: usize) -> usize {
-    voters.div_ceil(2)
-}
-
 /// Completeness of a node's records, which determines whether its reported position counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RecordState {
@@ -94,6 +89,8 @@ pub(crate) struct Position {
     pub(crate) last_leader: (u64, u64),
     /// The sets of voters of its newest configuration.
     pub(crate) voters: Vec<BTreeSet<u16>>,
+    /// Last entry that it knows to be committed.
+    pub(crate) committed_index: Option<u64>,
 }
 
 impl Position {
@@ -121,8 +118,6 @@ impl Position {
 pub struct Confirmation {
     /// Term and index up to which this node must not vote.
     pub abstention: Abstention,
-    /// Nobody has a log yet: this node may help to form the cluster.
-    pub forming: bool,
     /// Number of reports that counted.
     pub answers: usize,
 }
@@ -141,25 +136,28 @@ pub(crate) struct Poll {
     pub(crate) own: Option<Position>,
     pub(crate) electorate: Electorate,
     pub(crate) reports: BTreeMap<Seat, Position>,
+    /// The seats whose reports came from a key that this node's state does not know. Such a report counts as that of an empty disk. Its
+    /// log is still respected, because the key may be unknown only to an old disk of this node.
+    pub(crate) strangers: BTreeSet<Seat>,
 }
 
 type Reports<'a> = [(&'a Seat, &'a Position)];
 
 impl Poll {
-    /// Evaluates the reports for a node without records; `None` if they do not suffice yet. `first_run`: it never took part.
-    pub(crate) fn conclude(&self, first_run: bool) -> Option<Confirmation> {
+    /// Evaluates the reports for a node that never took part; `None` unless they show that nobody has a log.
+    pub(crate) fn conclude_blank(&self) -> Option<Confirmation> {
         let founders = &self.electorate.members;
-        let forming = self.electorate.is_fixed && founders.contains(&self.seat) && self.reports.values().all(Position::empty);
+        let is_forming = self.electorate.is_fixed && founders.contains(&self.seat) && self.reports.values().all(Position::empty);
         // Nothing can be lost before anything was acknowledged. Proving that takes as many empty logs as a confirmation takes reports: with
-        // fewer, one malicious node could make this node form a second cluster. A single node has no peers to poll.
+        // fewer, one malicious node could make this node form a second cluster.
         let blanks = self.reports.iter().filter(|(seat, report)| founders.contains(seat) && report.blank()).count();
-        let is_blank = first_run && forming && blanks >= intersecting(founders.len()).min(founders.len().saturating_sub(1));
-        let reports = self.sufficient(0, |voters, reports| is_blank || self.is_confirmed_by(voters, reports))?;
-        let abstention = Abstention {
-            terms_to: highest_plausible(reports.iter().map(|(_, report)| report.highest_term)),
-            until_index: highest_plausible(reports.iter().filter_map(|(_, report)| report.last_index)),
-        };
-        Some(Confirmation { abstention, forming, answers: reports.len() })
+        let reports: Vec<_> = self.reports.iter().collect();
+        (is_forming && blanks >= blank_reports_needed(founders.len())).then(|| confirmation(&reports))
+    }
+
+    /// Evaluates the reports for a node without records; `None` if they do not suffice yet.
+    pub(crate) fn conclude(&self) -> Option<Confirmation> {
+        self.sufficient(0, |voters, reports| self.is_confirmed_by(voters, reports)).map(|reports| confirmation(&reports))
     }
 
     /// Evaluates the reports for a node with records; `None` if they do not suffice yet. Up to `doubted` of the longest logs are left out
@@ -167,8 +165,12 @@ impl Poll {
     pub(crate) fn floor(&self, has_consent: bool, doubted: usize) -> Option<Floor> {
         let tolerated = usize::from(!has_consent);
         let suffice = |voters: &BTreeSet<Seat>, reports: &Reports<'_>| {
-            let kept = count(voters, reports, WITH_RECORDS) + usize::from(voters.contains(&self.seat));
-            let empty = count(voters, reports, [RecordState::Unconfirmed, RecordState::FirstRun]).min(tolerated);
+            let answers = reports.iter().filter(|(seat, _)| voters.contains(seat));
+            let (with_records, without) = answers.partition::<Vec<&(&Seat, &Position)>, _>(|(seat, report)| {
+                WITH_RECORDS.contains(&report.record_state) && (has_consent || !self.strangers.contains(seat))
+            });
+            let kept = with_records.len() + usize::from(voters.contains(&self.seat));
+            let empty = without.len().min(tolerated);
             self.is_confirmed_by(voters, reports) || kept + empty >= (intersecting(voters.len()) + tolerated).min(voters.len())
         };
         let reports = (0..=doubted.min(self.reports.len())).rev().find_map(|doubted| self.sufficient(doubted, suffice))?;
@@ -181,8 +183,8 @@ impl Poll {
     }
 
     fn is_confirmed_by(&self, voters: &BTreeSet<Seat>, reports: &Reports<'_>) -> bool {
-        // One liar could otherwise report a configuration of two, and confirm it alone.
-        count(voters, reports, [RecordState::Confirmed]) >= intersecting(voters.len()).max(2)
+        let admitted = reports.iter().filter(|(seat, _)| voters.contains(seat) && !self.strangers.contains(seat));
+        admitted.filter(|(_, report)| report.record_state == RecordState::Confirmed).count() >= confirmations_needed(voters.len())
     }
 
     /// The most reports, without the `doubted` longest logs, that `suffice` for every set of voters. A liar may report a configuration that
@@ -216,6 +218,7 @@ impl Poll {
         let missing = voters.iter().filter(|seat| **seat != self.seat).filter_map(|seat| {
             let state = match self.reports.get(seat).map(|report| report.record_state) {
                 None => "does not answer",
+                Some(_) if self.strangers.contains(seat) => "answers with a key that this node has not seen admitted",
                 Some(RecordState::Confirmed) => return None,
                 Some(RecordState::Restarted | RecordState::Behind) => "has restarted too",
                 Some(RecordState::Unconfirmed | RecordState::FirstRun) => "has no records",
@@ -226,8 +229,12 @@ impl Poll {
     }
 }
 
-fn count<const N: usize>(voters: &BTreeSet<Seat>, reports: &Reports<'_>, states: [RecordState; N]) -> usize {
-    reports.iter().filter(|(seat, report)| voters.contains(seat) && states.contains(&report.record_state)).count()
+fn confirmation(reports: &Reports<'_>) -> Confirmation {
+    let abstention = Abstention {
+        terms_to: highest_plausible(reports.iter().map(|(_, report)| report.highest_term)),
+        until_index: highest_plausible(reports.iter().filter_map(|(_, report)| report.last_index)),
+    };
+    Confirmation { abstention, answers: reports.len() }
 }
 
 /// The highest claim that is not absurdly far above the lowest. One that is plausible and still not reached is dropped later, see

@@ -46,7 +46,7 @@ pub struct PeerDialer {
 pub type PeerCheck = Arc<dyn Fn(Option<Seat>, &VerifiedIdentity) -> Result<(), String> + Send + Sync>;
 
 /// HTTP status, body and sender of an answer.
-pub type Answer = (u16, Bytes, Arc<VerifiedIdentity>);
+pub type Answer = (u16, Bytes, Arc<VerifiedIdentity>, PeerHello);
 
 /// Finds the addresses of `host:port`.
 pub type Lookup = Arc<dyn Fn(String) -> Pin<Box<dyn Future<Output = std::io::Result<Vec<SocketAddr>>> + Send>> + Send + Sync>;
@@ -190,10 +190,10 @@ impl PeerClient {
     /// [`PeerError`]. After [`PeerError::Timeout`] and [`PeerError::Unreachable`] it is unknown whether the request took
     /// effect.
     pub async fn post(&self, path: &str, body: impl Into<Bytes>, timeout: Duration) -> Result<(u16, Bytes), PeerError> {
-        self.post_attested(path, body.into(), timeout).await.map(|(status, body, _)| (status, body))
+        self.post_attested(path, body.into(), timeout).await.map(|(status, body, ..)| (status, body))
     }
 
-    /// As [`Self::post`], with the identity of the peer that gave this answer.
+    /// As [`Self::post`], with the identity and the HELLO of the peer that gave this answer.
     pub async fn post_attested(&self, path: &str, body: Bytes, timeout: Duration) -> Result<Answer, PeerError> {
         let outcome = match tokio::time::timeout(timeout, self.send(path, body)).await {
             Ok(outcome) => outcome,
@@ -228,7 +228,7 @@ impl PeerClient {
                     Ok(response) => {
                         let status = response.status().as_u16();
                         let body = collect(response.into_body(), &connection.fault, self.dialer.limits.answer_bytes_max).await?;
-                        return Ok((status, body, connection.identity));
+                        return Ok((status, body, connection.identity, connection.hello));
                     }
                     Err(mut failure) => {
                         let unsent = failure.take_message().is_some();

@@ -24,7 +24,7 @@ use crate::view;
 #[must_use]
 pub fn extract(definition: &ClusterDefinition, state: &State) -> State {
     let mut blank = genesis::state(definition, EntryRow { term: 0, leader: 0, index: 0 });
-    blank.upgrade(state.format);
+    blank.upgrade(state.format.max(blank.format));
     let attempt = state.attempt.as_ref().filter(|attempt| attempt.open.what == CeremonyKind::Recovery);
     let dealers = state.packages.values().flat_map(|package| &package.attempt.open.dealers);
     let nodes = dealers.chain(state.seats.values().map(|row| &row.index));

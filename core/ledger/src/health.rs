@@ -8,7 +8,7 @@ use dstack_protocol::limits::{EPOCHS_KEPT_MAX, REFRESH_EVERY_MS};
 use dstack_protocol::state::State;
 use dstack_protocol::{NodeIndex, Seat};
 
-use crate::commands::{backup, epochs, upgrade};
+use crate::commands::{backup, epochs, old_shares, upgrade};
 use crate::{planner, seating, view};
 
 /// Age of an epoch at which its refresh counts as overdue, ms. The extra hour covers the maintenance of a host.
@@ -78,6 +78,7 @@ pub fn participant_name(state: &State, index: NodeIndex) -> String {
 pub enum Alarm {
     NoMargin,
     OldSharesKept,
+    OldSharesSuffice,
     RefreshOverdue,
     BackupUnproved,
     JoinStalled,
@@ -85,14 +86,22 @@ pub enum Alarm {
 }
 
 impl Alarm {
-    pub const ALL: [Self; 6] =
-        [Self::NoMargin, Self::OldSharesKept, Self::RefreshOverdue, Self::BackupUnproved, Self::JoinStalled, Self::BuildsMixed];
+    pub const ALL: [Self; 7] = [
+        Self::NoMargin,
+        Self::OldSharesKept,
+        Self::OldSharesSuffice,
+        Self::RefreshOverdue,
+        Self::BackupUnproved,
+        Self::JoinStalled,
+        Self::BuildsMixed,
+    ];
 
     #[must_use]
     pub fn is_raised(self, state: &State, attendance: &Attendance) -> bool {
         match self {
             Self::NoMargin => attendance.margin(state).is_some_and(|margin| margin <= 0),
             Self::OldSharesKept => epochs::kept(state) >= EPOCHS_KEPT_MAX,
+            Self::OldSharesSuffice => old_shares::overdue(state).any(old_shares::suffice),
             Self::RefreshOverdue => epoch_age_ms(state).is_some_and(|age| age >= OVERDUE_MS),
             Self::BackupUnproved => {
                 let proved_at = backup::current(state).and_then(backup::proved_at);
@@ -112,6 +121,7 @@ impl Alarm {
         match self {
             Self::NoMargin => "NO_MARGIN",
             Self::OldSharesKept => "OLD_SHARES_KEPT",
+            Self::OldSharesSuffice => "OLD_SHARES_SUFFICE",
             Self::RefreshOverdue => "REFRESH_OVERDUE",
             Self::BackupUnproved => "BACKUP_UNPROVED",
             Self::JoinStalled => "JOIN_STALLED",
@@ -125,10 +135,11 @@ impl Alarm {
         match self {
             Self::NoMargin => "no share holder is to spare; stop no node, and start those that are down unless they are revoked",
             Self::OldSharesKept => "old shares cannot be erased, and refreshes have stopped; see the nodes in resharing.not_live",
+            Self::OldSharesSuffice => "t holders of a past epoch have not reported an erasure; end their VMs, or replace the roots",
             Self::RefreshOverdue => "the daily refresh has not happened; it needs t + 1 nodes, see resharing.failing",
             Self::BackupUnproved => "too few custodians have proved their package within 90 days; they run `dstack custodian prove`",
             Self::JoinStalled => "a new seat is still empty; read the log of its node, or withdraw it with `dstack cluster leave`",
-            Self::BuildsMixed => "no collateral is pinned until all nodes run one release; see state.builds, and finish the upgrade",
+            Self::BuildsMixed => "no collateral is imported until all nodes run one release; see state.builds, and finish the upgrade",
         }
     }
 }

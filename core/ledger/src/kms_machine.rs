@@ -6,7 +6,7 @@
 //! Never: fails, reads a clock or makes randomness (both come in commands), verifies evidence (results may differ between builds).
 //! Source: architecture.md §7; threshold.md §2.2, §2.6, §3.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use dstack_protocol::ceremony::{AdmitBody, MessageKind};
@@ -50,6 +50,10 @@ pub struct KmsMachine {
     has_unexported: bool,
     /// Size of the log after the last record that a recovery would miss.
     changed_size: u64,
+    /// The size and the root of the log after each of the last records that decided something; see [`Self::decisions`].
+    decisions: VecDeque<(u64, [u8; 32])>,
+    /// See [`Self::checkpoints`].
+    checkpoints: VecDeque<Head>,
     newest: Format,
     /// Whether the log has switched to a format after `newest`.
     is_too_old: bool,
@@ -70,6 +74,8 @@ impl KmsMachine {
             exportable: None,
             has_unexported: false,
             changed_size: 0,
+            decisions: VecDeque::new(),
+            checkpoints: VecDeque::new(),
             newest: Format::NEWEST,
             is_too_old: false,
         }
@@ -105,6 +111,18 @@ impl KmsMachine {
         size >= self.changed_size
     }
 
+    /// The size and the root of the log after each of the latest actions of operators, env keys and signatures, oldest first. With a
+    /// checkpoint, the last of them tells whether another node's history has everything that a holder must obey.
+    pub fn decisions(&self) -> &VecDeque<(u64, [u8; 32])> {
+        &self.decisions
+    }
+
+    /// The heads at the latest checkpoints that this state follows from, oldest first. A snapshot leaves only its own head, because its
+    /// sender may have sent another history first: a true one to have a forged state confirmed, or a forged one to have it reported.
+    pub fn checkpoints(&self) -> &VecDeque<Head> {
+        &self.checkpoints
+    }
+
     /// Whether the export needs a new checkpoint.
     #[must_use]
     pub fn is_export_due(&self) -> bool {
@@ -123,15 +141,18 @@ impl KmsMachine {
             if next.lineage.as_ref() != base.and_then(|base| base.lineage.as_ref()) {
                 return Err("snapshot is of another lineage".to_owned());
             }
-            self.state.as_ref().or(base).map_or(Ok(()), |own| snapshot::continues(own, next))?;
+            match self.state.as_ref().or(base) {
+                Some(own) => snapshot::continues(own, next)?,
+                None => snapshot::continues(&genesis::state(&self.definition, self.entry_row()), next)?,
+            }
         }
         let frozen = state.as_ref().map(|state| Arc::new(state.freeze()));
         let received = state.as_ref().map(|state| head(state, frozen.as_ref().map(|frozen| frozen.root)));
         let exportable = received.zip(frozen.clone()).filter(|_| state.as_ref().is_some_and(recovery::is_exportable));
         let changed_size = state.as_ref().map_or(0, |state| state.size);
-        let at_checkpoint = state.is_some();
+        let (at_checkpoint, checkpoints) = (state.is_some(), received.into_iter().collect());
         let blank = Self::new(Arc::clone(&self.definition)).knowing(self.newest);
-        Ok(Self { state, at_checkpoint, frozen, received, entry: self.entry, exportable, changed_size, ..blank })
+        Ok(Self { state, at_checkpoint, frozen, received, entry: self.entry, exportable, changed_size, checkpoints, ..blank })
     }
 
     fn run(&mut self, command: Command) -> Applied {
@@ -206,8 +227,7 @@ impl KmsMachine {
                     Command::Open(open) => ceremony::open(state, &cluster_id, open),
                     Command::Step(step) => ceremony::step(state, &cluster_id, &mut self.runs, step),
                     Command::Governance(entry) => governance::apply(state, &cluster_id, entry, &mut effects),
-                    // Two builds may parse a bundle differently, and two verdicts would be a fork.
-                    Command::Collateral(_) if upgrade::is_mixed(state) => Err(RefusalCode::BuildsMixed),
+                    Command::Removal(entry, proof) => governance::apply_with(state, &cluster_id, entry, Some(proof), &mut effects),
                     Command::Collateral(pin) => collateral::apply(state, self.definition.roots(), pin),
                     Command::Sign(ask) => signature::ask(state, &cluster_id, ask, size_before).map(|pos| first = Some(pos)),
                     Command::Signed(signed) => signature::stored(state, &cluster_id, signed, size_before)
@@ -241,6 +261,10 @@ impl KmsMachine {
                 if matters && outcome.is_ok() {
                     (self.has_unexported, self.changed_size) = (true, state.size);
                 }
+                if matches!(kind, RecordKind::Governance | RecordKind::Env | RecordKind::Signature) && outcome.is_ok() {
+                    self.decisions.drain(..self.decisions.len().saturating_sub(DECISIONS_KEPT - 1));
+                    self.decisions.push_back((state.size, frontier(state).root()));
+                }
                 if is_beacon && outcome.is_ok() {
                     let pos = state.size - 1;
                     beacon::settle(state, pos, frontier(state).root());
@@ -262,6 +286,10 @@ impl KmsMachine {
             let head = head(state, self.frozen.as_ref().map(|frozen| frozen.root));
             if let Some(frozen) = self.frozen.clone().filter(|_| recovery::is_exportable(state)) {
                 (self.exportable, self.has_unexported) = (Some((head, frozen)), false);
+            }
+            if self.at_checkpoint {
+                self.checkpoints.drain(..self.checkpoints.len().saturating_sub(CHECKPOINTS_KEPT - 1));
+                self.checkpoints.push_back(head);
             }
             effects.push(Effect::HeadDue(head));
         }
@@ -286,7 +314,7 @@ fn named(command: &Command) -> (RecordKind, Vec<u8>) {
         }
         Command::Open(open) => (RecordKind::Ceremony, open.encode()),
         Command::Step(step) => (RecordKind::Ceremony, step.encode()),
-        Command::Governance(entry) => (RecordKind::Governance, entry.encode()),
+        Command::Governance(entry) | Command::Removal(entry, _) => (RecordKind::Governance, entry.encode()),
         Command::Checkpoint => (RecordKind::Checkpoint, Vec::new()),
         Command::Collateral(pin) => (RecordKind::Collateral, pin.collateral_id().to_vec()),
         Command::Sign(ask) => (RecordKind::Signature, ask.encode()),
@@ -301,6 +329,10 @@ fn named(command: &Command) -> (RecordKind, Vec<u8>) {
     }
 }
 
+/// Enough decisions for the time between a holder's answer and its comparison, also while a new generation signs for every app.
+const DECISIONS_KEPT: usize = 1024;
+/// Enough checkpoints for the answers of peers that lag.
+const CHECKPOINTS_KEPT: usize = 256;
 /// A checkpoint is expensive, because every node encodes and hashes its state. One serves all nodes that wait for it.
 const CHECKPOINT_WEIGHT: usize = 1024 * 1024;
 /// A beacon costs every node a signature, a state row and a file. An honest follower proposes at most one a minute.

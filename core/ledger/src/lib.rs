@@ -9,6 +9,7 @@
 //! - [`planner`]: the leader's next act towards a share at every node; [`runs`]: the replay of a ceremony.
 //! - [`seating`]: the seats on their way to the roster; [`reconfiguration`]: the leader's next act on that way.
 //! - [`custodian`]: the rows that a custodian reads, and the messages that it makes of them.
+//! - [`history`]: whether one state keeps the decisions of another.
 //! - [`health`]: the margin and the alarms that operators see.
 //! - [`recovery`]: state exports, and the start of a new lineage from one.
 //! - [`KmsMachine`]: the state machine that consensus drives.
@@ -20,6 +21,7 @@ pub mod custodian;
 mod definition;
 mod effect;
 pub mod health;
+pub mod history;
 mod kms_machine;
 mod leaves;
 mod machine;
@@ -29,6 +31,7 @@ pub mod recovery;
 pub mod runs;
 pub mod seating;
 mod snapshot;
+pub mod start;
 #[cfg(test)]
 mod tests;
 pub mod view;

@@ -103,7 +103,7 @@ impl View<'_> {
             };
         }
         // Custodians are people, and take as long as they need.
-        let awaited = || attempt.awaited.iter().copied().filter(|index| !index.is_custodian());
+        let awaited = || ceremony::awaited(state, attempt).into_iter().filter(|index| !index.is_custodian());
         if open.what == CeremonyKind::Dkg {
             return ceremony::has_failed(state, attempt).then(|| (StepKind::Aborted, awaited().collect()));
         }

@@ -204,6 +204,8 @@ impl ClusterDefinition {
 fn vacate(state: &mut State, file: &RecoveryFile) {
     let Recover { lineage: number, seats, not_after, package, .. } = file.recover.clone();
     let indices_used = state.next_index.0.saturating_sub(1);
+    // The backup may be older than the formats that this build runs in.
+    state.upgrade(state.format.max(Format::FOUNDING));
     state.seating = Seating::founding(number, &seats);
     state.lineage = Some(LineageRow { number, id: file.lineage_id().0, indices_used, not_after, seats });
     state.next_index = NodeIndex(state.next_index.0.saturating_add(state.genesis.n));

@@ -78,7 +78,7 @@ impl Replay {
     }
 
     /// The instance ids of the runs.
-    pub(crate) fn insts(&self) -> impl Iterator<Item = [u8; 32]> {
+    pub fn insts(&self) -> impl Iterator<Item = [u8; 32]> {
         self.roots.iter().map(|(open, root, holders, _)| inst(&self.cluster_id, open, *root, holders))
     }
 }

@@ -10,12 +10,12 @@ use dstack_policy::provenance;
 use dstack_protocol::genesis::{Genesis, collateral_id};
 use dstack_protocol::governance::{Object, policy_hash};
 use dstack_protocol::policy::AppPolicy;
-use dstack_protocol::state::{EnvRow, RootRow, State};
+use dstack_protocol::state::{RootRow, State};
 use dstack_protocol::upgrade::{Format, TooOld};
-use dstack_protocol::{AppId, Generation, RootTag, Wire};
+use dstack_protocol::{Generation, RootTag, Wire};
 
 use crate::commands::{admission, adoption, ceremony, env_key, generations, signature, upgrade};
-use crate::{definition::ClusterDefinition, seating};
+use crate::{definition::ClusterDefinition, history, seating};
 
 /// Decodes a state of this cluster, for a build that knows formats up to `newest`. It verifies no signature.
 pub(crate) fn decoded(definition: &ClusterDefinition, bytes: &[u8], newest: Format) -> Result<State, String> {
@@ -45,7 +45,7 @@ pub(crate) fn checked(definition: &ClusterDefinition, bytes: &[u8], newest: Form
         clock_keys: &keys,
         clocks_needed: clocks_needed_min(&state),
     };
-    provenance::check(&state.governance, context).map_err(|code| format!("snapshot: governance: {code}"))?;
+    provenance::check_with(&state.governance, &state.forgotten, context).map_err(|code| format!("snapshot: governance: {code}"))?;
     ceremony::check_roots(&state, definition.cluster_id()).map_err(|code| format!("snapshot: roots: {code}"))?;
     generations::check_snapshot(&state)?;
     signature::check_snapshot(&state, definition.cluster_id())?;
@@ -93,6 +93,14 @@ fn objects(state: &State) -> Result<(), String> {
             return Err(format!("snapshot: the policy of app {app_id} has no signed action"));
         }
     }
+    // An app without its row would fall under the delegation, whose policy may allow more.
+    for object in state.governance.proofs.keys() {
+        if let Object::App(app_id) = object
+            && state.apps.get(app_id).is_none_or(|app| app.adopted.is_some())
+        {
+            return Err(format!("snapshot: app {app_id} lacks the policy that the operators signed"));
+        }
+    }
     Ok(())
 }
 
@@ -115,29 +123,11 @@ pub(crate) fn continues(own: &State, next: &State) -> Result<(), String> {
     if own.seating.retired.iter().any(|(seat, retirement)| next.seating.retired.get(seat) != Some(retirement)) {
         return missing("a retired seat is back");
     }
-    let lower = |(object, version): (&Object, &u64)| next.governance.versions.get(object).is_none_or(|newer| newer < version);
-    if own.governance.versions.iter().any(lower) {
-        return missing("an applied action of the operators is undone");
+    if let Some(object) = history::unsigned_change(own, next) {
+        return missing(&format!("no later action of the operators explains the change of {}", object.path_name()));
     }
-    // Each applied action raises its object's version, so what has the same version was not touched.
-    let (ours, theirs) = (&own.governance, &next.governance);
-    let untouched = |object: &Object| ours.versions.get(object) == theirs.versions.get(object);
-    let mut objects = [ours, theirs].into_iter().flat_map(|rows| rows.proofs.keys().chain(rows.revocations.keys()));
-    let differs = |object: &Object| {
-        ours.proofs.get(object) != theirs.proofs.get(object) || ours.revocations.get(object) != theirs.revocations.get(object)
-    };
-    if objects.any(|object| untouched(object) && differs(object)) {
-        return missing("a decision of the operators differs");
-    }
-    // Adopted apps may be evicted and return with another attempt.
-    let registered = |app_id: &AppId| own.apps.get(app_id).is_some_and(|app| app.adopted.is_none());
-    let mut pinned = own.env_keys.iter().filter(|((_, app_id), row)| row.published.is_some() && registered(app_id));
-    let replaced = |((generation, app_id), row): (&(Generation, AppId), &EnvRow)| {
-        let same = next.env_keys.get(&(*generation, *app_id)).is_some_and(|other| other.published == row.published);
-        next.apps.contains_key(app_id) && !next.is_destroyed(*generation) && untouched(&Object::App(*app_id)) && !same
-    };
-    if pinned.any(replaced) {
-        return missing("another env key");
+    if let Some(app_id) = history::lost_keys(own, next).first() {
+        return missing(&format!("a published or pinned key of app {app_id} is gone"));
     }
     let changed = |(name, row): (&(Generation, RootTag), &RootRow)| {
         next.root_key(name.0, name.1) != Some(row.public_key.0.as_slice())

@@ -12,6 +12,7 @@ mod hosts;
 mod intent_batch;
 mod legacy;
 mod members;
+mod removal;
 mod resharing;
 mod sign;
 mod upgrade;
@@ -279,7 +280,7 @@ fn rows_beacons_and_policies_leave_with_log_time() {
     let mut next = World::policy(Rate::DEFAULT);
     next.name = "web2".into();
     assert_eq!(w.govern(ActionKind::SetAppPolicy, Object::App(APP), 1, next.encode(), 3), None);
-    assert_eq!(w.beacon(&[T0 + 200_000, T0 + 200_000]), None);
+    assert_eq!(w.beacon(&[T0 + 100_000, T0 + 100_000]), None);
     assert!(w.state().policies.contains_key(&old_policy), "a row names it");
     assert_eq!(w.beacon(&[T0 + 250_000, T0 + 250_000]), None);
     let state = w.state();
@@ -355,7 +356,7 @@ fn snapshots_restore_the_same_state_and_forgeries_are_refused() {
     assert!(w.machine.at_checkpoint());
     let Some(Effect::HeadDue(head)) = w.effects.last() else { panic!("a checkpoint's head is due") };
     let bytes = w.machine.snapshot();
-    assert_eq!(head.state_root, dstack_protocol::codec::sha256(&[&bytes]));
+    assert_eq!(head.state_root, State::from_bytes(&bytes).unwrap().root());
     let restored = KmsMachine::new(definition()).restored(&bytes).unwrap();
     assert_eq!(restored.snapshot(), bytes);
     let forge = |change: &dyn Fn(&mut State)| {

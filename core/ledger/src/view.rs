@@ -8,9 +8,9 @@ use dstack_policy::{governance, node_revocation};
 use dstack_protocol::ceremony::Admitted;
 use dstack_protocol::custodians::Custodians;
 use dstack_protocol::genesis::Genesis;
-use dstack_protocol::governance::{ActionKind, Entry, Object};
+use dstack_protocol::governance::{Action, ActionKind, Entry, Object};
 use dstack_protocol::state::{BeaconRow, SeatRow, State};
-use dstack_protocol::{ClusterId, NodeIndex, RootTag, Seat, Wire as _};
+use dstack_protocol::{ClusterId, NodeIndex, Seat, Wire as _};
 
 /// The signers in force.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,7 +52,8 @@ pub fn node_in_force(state: &State, index: NodeIndex) -> bool {
 }
 
 /// Whether one of `objects` matches the node's Admit. A node without an Admit always matches.
-pub(crate) fn is_named(state: &State, index: NodeIndex, objects: &BTreeSet<Object>) -> bool {
+#[must_use]
+pub fn is_named(state: &State, index: NodeIndex, objects: &BTreeSet<Object>) -> bool {
     if objects.is_empty() {
         return false;
     }
@@ -64,6 +65,13 @@ pub(crate) fn is_named(state: &State, index: NodeIndex, objects: &BTreeSet<Objec
 pub fn seats_in_force(state: &State) -> impl Iterator<Item = (Seat, &SeatRow)> {
     let revoked = &state.governance.revoked;
     state.seats.iter().filter(|(_, row)| !is_named(state, row.index, revoked)).map(|(seat, row)| (*seat, row))
+}
+
+/// Whether `object` names a node that has a seat, whether or not that is revoked already.
+#[must_use]
+pub fn names_a_node(state: &State, object: &Object) -> bool {
+    let object = BTreeSet::from([object.clone()]);
+    state.seats.values().any(|row| is_named(state, row.index, &object))
 }
 
 /// The node key of `index`, while that node is in force.
@@ -86,7 +94,18 @@ pub fn signers(state: &State) -> Option<Signers> {
     })
 }
 
-/// The context in which a governance entry is checked. `clocks` comes from [`clock_keys`].
+/// The action that `entry` proposes, or the pending one that it names.
+#[must_use]
+pub fn action_of<'a>(state: &'a State, entry: &'a Entry) -> Option<&'a Action> {
+    match entry {
+        Entry::Propose { action, .. } => Some(action),
+        Entry::Approve { action_id, .. } | Entry::Activate { action_id, .. } => {
+            state.governance.pending.get(action_id).map(|row| &row.action)
+        }
+    }
+}
+
+/// The context in which a governance entry is checked if it comes without a proof of removal. `clocks` comes from [`timekeepers`].
 #[must_use]
 pub fn governance<'a>(
     state: &State,
@@ -94,14 +113,6 @@ pub fn governance<'a>(
     clocks: &'a BTreeMap<NodeIndex, [u8; 32]>,
     entry: &Entry,
 ) -> governance::Context<'a> {
-    let action = match entry {
-        Entry::Propose { action, .. } => Some(action),
-        Entry::Approve { action_id, .. } | Entry::Activate { action_id, .. } => {
-            state.governance.pending.get(action_id).map(|row| &row.action)
-        }
-    };
-    let revoked = action.filter(|action| action.kind == ActionKind::Revoke).map(|action| &action.object);
-    let stops = revoked.is_some_and(|object| remaining_without(state, object).iter().any(Remaining::stops));
     governance::Context {
         cluster_id,
         log_time: state.log_time,
@@ -109,7 +120,7 @@ pub fn governance<'a>(
         format: state.format,
         clocks,
         threshold: clocks_needed(state),
-        stops,
+        stops: action_of(state, entry).is_some_and(|action| action.kind == ActionKind::Revoke && names_a_node(state, &action.object)),
     }
 }
 
@@ -117,41 +128,6 @@ pub fn governance<'a>(
 #[must_use]
 pub fn refresh_requested(state: &State) -> bool {
     governance::refresh_requested(&state.governance, state.epoch)
-}
-
-/// The effect of a revocation on one quorum.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Remaining {
-    /// The root whose holders are counted; `None` for the nodes that vote and sign tree heads.
-    pub root: Option<RootTag>,
-    /// Nodes that count now.
-    pub before: usize,
-    /// Nodes that would count.
-    pub after: usize,
-    pub needed: usize,
-}
-
-impl Remaining {
-    /// Whether the revocation would stop the cluster, which could then not undo it.
-    #[must_use]
-    pub fn stops(&self) -> bool {
-        node_revocation::stops(self.before, self.after, self.needed)
-    }
-}
-
-/// The effect of revoking `object` on the voters and on the holders of each root.
-#[must_use]
-pub fn remaining_without(state: &State, object: &Object) -> Vec<Remaining> {
-    let object = BTreeSet::from([object.clone()]);
-    let before: Vec<NodeIndex> = seats_in_force(state).map(|(_, row)| row.index).collect();
-    let after: Vec<NodeIndex> = before.iter().copied().filter(|index| !is_named(state, *index, &object)).collect();
-    let quorum = Genesis::cosignature_quorum(voter_count(state), state.genesis.f);
-    let voters = Remaining { root: None, before: before.len(), after: after.len(), needed: quorum };
-    let holders = state.roots.iter().filter(|((generation, _), _)| *generation == state.oldest_generation()).map(|((_, root), row)| {
-        let count = |nodes: &[NodeIndex]| nodes.iter().filter(|index| row.vks.contains_key(index)).count();
-        Remaining { root: Some(*root), before: count(&before), after: count(&after), needed: usize::from(row.t) }
-    });
-    std::iter::once(voters).chain(holders).collect()
 }
 
 /// The custodians that the operators named last.
@@ -185,7 +161,37 @@ pub fn voter_count(state: &State) -> usize {
     if state.members.is_empty() { state.genesis.n.into() } else { state.seats.len() }
 }
 
-/// The keys whose clock readings count: those of all signers in force, including nodes that lost their shares.
+/// Whether the log has an `Unrevoke` of `object` that `k` of the present operators have approved, and that only waits for its timelock.
+#[must_use]
+pub fn is_being_unrevoked(state: &State, object: &Object) -> bool {
+    let operators = &state.governance.operators;
+    state.governance.pending.values().any(|row| {
+        let approvals = row.approvals.iter().filter(|approval| operators.keys.contains(&approval.operator));
+        let is_unrevoke = row.action.kind == ActionKind::Unrevoke && row.action.object == *object;
+        is_unrevoke && row.ready_since.is_some() && approvals.count() >= usize::from(operators.k)
+    })
+}
+
+/// Whether the node at `index` is in force or *being restored*: each revocation that names it [`is_being_unrevoked`]. The timelock of an
+/// `Unrevoke` needs a majority of clocks, and without that node there may be none (ADR 0075).
+#[must_use]
+pub fn keeps_time(state: &State, index: NodeIndex) -> bool {
+    if node_in_force(state, index) {
+        return true;
+    }
+    let standing = state.governance.revoked.iter().filter(|object| !is_being_unrevoked(state, object));
+    seat_of(state, index).is_some() && !is_named(state, index, &standing.cloned().collect())
+}
+
+/// The keys whose clock readings count, for beacons and for timelocks.
+#[must_use]
+pub fn timekeepers(state: &State) -> BTreeMap<NodeIndex, [u8; 32]> {
+    let mut keys = state.members.get(&state.members_version).map(|members| members.signers.clone()).unwrap_or_default();
+    keys.retain(|index, _| keeps_time(state, *index));
+    keys
+}
+
+/// The keys of all signers in force, including nodes that lost their shares.
 #[must_use]
 pub fn clock_keys(state: &State) -> BTreeMap<NodeIndex, [u8; 32]> {
     signers(state).map(|signers| signers.keys).unwrap_or_default()

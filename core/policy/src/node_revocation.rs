@@ -36,7 +36,7 @@ pub fn check(revoked: &BTreeSet<Object>, seat: Seat, node: &AllowedNode) -> Resu
 /// The first of a node's allowed `names` under which it is not revoked; `None` if it has no such name.
 ///
 /// The state knows a node only by the name in its Admit. If revoking another name excluded the node too, one operator could stop the cluster
-/// without [`stops`] noticing.
+/// without the proof that the other nodes can go on (ADR 0075).
 ///
 /// # Errors
 /// As [`check`], if every name is revoked.
@@ -53,13 +53,6 @@ pub fn first_in_force(
         }
     }
     outcome
-}
-
-/// Whether a revocation leaves too few nodes for some function of the cluster: `before` nodes served it, `after` remain, `needed` are
-/// required. Such a revocation takes `k` approvals, so that the `r` operators who may revoke alone cannot shut the cluster down.
-#[must_use]
-pub fn stops(before: usize, after: usize, needed: usize) -> bool {
-    after < needed && after < before
 }
 
 #[cfg(test)]
@@ -93,12 +86,5 @@ mod tests {
             [Object::App(AppId([1; 20])), Object::Measurement(vec![1; 32]), Object::Seat(Seat(4)), Object::Generation(Generation(0))];
         assert_eq!(check(&others.into(), Seat(3), &node), Ok(()));
         assert_eq!(check(&BTreeSet::new(), Seat(3), &node), Ok(()));
-    }
-
-    #[test]
-    fn a_revocation_stops_the_cluster_where_it_leaves_too_few() {
-        assert!(!stops(3, 2, 2) && !stops(5, 3, 3) && !stops(5, 5, 3));
-        assert!(stops(3, 1, 2) && stops(2, 1, 2) && stops(5, 2, 3) && stops(1, 0, 1));
-        assert!(!stops(1, 1, 2), "what is lost already is not lost by this one");
     }
 }

@@ -12,7 +12,7 @@ use dstack_protocol::codec::Wire as _;
 use dstack_protocol::genesis::Genesis;
 use dstack_protocol::governance::{Action, ActionKind, Object, OperatorsBody};
 use dstack_protocol::state::{Governance, Operators, ProofRow};
-use dstack_protocol::{ClusterId, NodeIndex, RefusalCode};
+use dstack_protocol::{AppId, ClusterId, NodeIndex, RefusalCode};
 
 use crate::governance::{at_genesis, verifies, version};
 
@@ -33,6 +33,11 @@ pub struct Context<'a> {
 /// [`RefusalCode::NotEnoughApprovals`], [`RefusalCode::BadApproval`], [`RefusalCode::BadReading`], [`RefusalCode::TimelockRunning`];
 /// [`RefusalCode::Malformed`] if a row contradicts the action that it rests on.
 pub fn check(state: &Governance, context: Context<'_>) -> Result<(), RefusalCode> {
+    check_with(state, &BTreeMap::new(), context)
+}
+
+/// As [`check`], and for the last `ForgetAppKeys` of each app too.
+pub fn check_with(state: &Governance, forgotten: &BTreeMap<AppId, ProofRow>, context: Context<'_>) -> Result<(), RefusalCode> {
     let start = at_genesis(context.genesis);
     let operators = operator_sets(context.genesis, context.cluster_id, &state.operator_changes)?;
     state.operator_changes.iter().try_for_each(|change| check_timelock(change, state.timelock_s, context))?;
@@ -44,12 +49,20 @@ pub fn check(state: &Governance, context: Context<'_>) -> Result<(), RefusalCode
         check_approvals(proof, &operators, context.cluster_id)?;
         check_timelock(proof, state.timelock_s, context)?;
     }
+    for (app_id, proof) in forgotten {
+        ensure((proof.action.kind, &proof.action.object) == (ActionKind::ForgetAppKeys, &Object::App(*app_id)))?;
+        ensure(version_follows(state, &proof.action))?;
+        check_approvals(proof, &operators, context.cluster_id)?;
+    }
     // No roster is missing, and none was signed by earlier operators than the one before.
     ensure(state.rosters.iter().map(|proof| proof.action.base_version).eq(0..version(state, &Object::Roster)))?;
     ensure(state.rosters.is_sorted_by_key(|proof| proof.operators))?;
-    ensure(state.proofs.values().all(|proof| !matches!(proof.action.kind, ActionKind::Revoke | ActionKind::Unrevoke)))?;
-    ensure(state.revocations.values().all(|proof| proof.action.kind == ActionKind::Revoke))?;
-    ensure(state.revoked.iter().eq(state.revocations.keys()))?;
+    let is_revocation = |proof: &ProofRow| matches!(proof.action.kind, ActionKind::Revoke | ActionKind::Unrevoke);
+    ensure(state.proofs.values().all(|proof| !is_revocation(proof) && proof.action.kind != ActionKind::ForgetAppKeys))?;
+    ensure(state.rosters.iter().all(|proof| proof.action.kind == ActionKind::SetRoster))?;
+    ensure(state.revocations.values().all(is_revocation))?;
+    let revoked = state.revocations.iter().filter(|(_, proof)| proof.action.kind == ActionKind::Revoke);
+    ensure(state.revoked.iter().eq(revoked.map(|(object, _)| object)))?;
     ensure(state.allowed_nodes.iter().all(|node| start.allowed_nodes.contains(node) || is_allowed(state, node)))?;
 
     for (id, row) in &state.pending {

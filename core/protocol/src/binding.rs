@@ -65,6 +65,8 @@ pub struct JoinBinding<'a> {
     pub node_key: &'a [u8; 32],
     /// Encryption key of each root, ascending by root.
     pub keys: &'a [(RootTag, [u8; 32])],
+    /// The challenges of the dealers, ascending by dealer. There are none in a recovery, whose dealers are offline.
+    pub challenges: &'a [[u8; 32]],
 }
 
 /// Report data of a Join (threshold.md §3).
@@ -82,6 +84,10 @@ pub fn join(b: &JoinBinding<'_>) -> ReportData {
         .raw(b.node_key);
     for (root, key) in b.keys {
         w.u8(root.byte()).raw(key);
+    }
+    for challenge in b.challenges {
+        // No root has the tag 0, so a challenge cannot pass for a key.
+        w.u8(0).raw(challenge);
     }
     sha512(&[&w.into_bytes()])
 }

@@ -35,13 +35,15 @@ pub enum MessageKind {
     Vouch = 0x0a,
     /// A custodian states that it can open its shares of a backup package.
     Prove = 0x0b,
+    /// A dealer publishes 32 random bytes, which the evidence of every Join must cover.
+    Challenge = 0x0c,
     /// Public key of an app's env key (threshold.md §2.5).
     EnvPub = 0x20,
 }
 
 enum_bytes! {
     MessageKind as "kind", else "unknown message kind";
-    Admit, Join, Commit, Deal, Ready, Complain, Unready, Live, Erased, Vouch, Prove, EnvPub,
+    Admit, Join, Commit, Deal, Ready, Complain, Unready, Live, Erased, Vouch, Prove, Challenge, EnvPub,
 }
 
 /// `bd(b) = SHA-256("DKMS-V1-CBODY" ‖ b)`.
@@ -63,7 +65,7 @@ pub struct Message {
     pub kind: MessageKind,
     /// Author; 0 in an Admit.
     pub index: NodeIndex,
-    /// Ceremony instance, `join_id` for a Join, zero for Admit and Vouch.
+    /// Ceremony instance, `join_id` for a Challenge or a Join, zero for Admit and Vouch.
     pub inst: [u8; 32],
     /// Encoded body, such as an [`AdmitBody`] or a [`DealBody`].
     pub body: Vec<u8>,

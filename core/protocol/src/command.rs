@@ -13,6 +13,7 @@ use crate::governance::{ActionKind, Entry};
 use crate::intent_batch::IntentBatch;
 use crate::limits::{COLLATERAL_BYTES_MAX, COMMAND_BYTES_MAX, GENESIS_BYTES_MAX, INTENT_BATCH_MAX};
 use crate::log::BeaconBody;
+use crate::removal::RemovalProof;
 use crate::roster::Retirement;
 use crate::sign::{SignAsk, Signed};
 use crate::upgrade::{Format, Support};
@@ -63,6 +64,8 @@ pub enum Command {
     AppEpoch(AppEpochProof),
     /// Sets the blocks at which nodes ask the contracts (ADR 0069).
     View(SignedView),
+    /// A governance entry that revokes nodes, with the proof that the others can go on (ADR 0075). Its record is that of the entry alone.
+    Removal(Entry, RemovalProof),
 }
 
 impl Command {
@@ -108,6 +111,7 @@ impl Wire for Command {
             Self::Upgrade(format) => w.u8(17).u16(format.0),
             Self::AppEpoch(proof) => w.u8(18).value(proof),
             Self::View(signed) => w.u8(19).value(signed),
+            Self::Removal(entry, proof) => w.u8(20).value(entry).value(proof),
         };
     }
 
@@ -136,6 +140,7 @@ impl Wire for Command {
             17 => r.u16("format").map(Format).map(Self::Upgrade),
             18 => AppEpochProof::read(r).map(Self::AppEpoch),
             19 => SignedView::read(r).map(Self::View),
+            20 => Ok(Self::Removal(Entry::read(r)?, RemovalProof::read(r)?)),
             _ => Err(DecodeError::Field { field: "command", reason: "unknown command" }),
         }
     }

@@ -8,7 +8,7 @@
 //! | [`release`], [`possession`], [`intent_batch`], [`receipt`] | key release |
 //! | [`command`], [`log`], [`audit`], [`state`] | replicated commands, audit log, replicated state |
 //! | [`genesis`], [`forming`], [`ceremony`], [`roster`], [`hello`], [`rejoin`], [`resume`], [`step_down`], [`recovery`] | cluster formation and membership |
-//! | [`governance`], [`policy`], [`adopt`], [`collateral`] | operators' actions, apps, pinned collateral |
+//! | [`governance`], [`removal`], [`policy`], [`adopt`], [`collateral`] | operators' actions, apps, pinned collateral |
 //! | [`authorization`] | launch tickets and root chain hash of dstack's authorities |
 //! | [`upgrade`], [`generation`] | format versions, replacement of the roots |
 //! | [`custodians`] | holders of the backup |
@@ -50,6 +50,7 @@ pub mod recovery;
 pub mod refusal;
 pub mod rejoin;
 pub mod release;
+pub mod removal;
 pub mod resume;
 pub mod roster;
 pub mod rpc;

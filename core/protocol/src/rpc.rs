@@ -96,6 +96,8 @@ pub const PATH_PEER_COSIGNED_HEAD: &str = "/peer/certificate";
 /// Node: the head that a node signed at its latest checkpoint, for a node that lost its state. POST, empty. Answer: lp([`crate::log::Head`]) ‖
 /// lp(the two transcripts of the sharings that it trusts its own state with).
 pub const PATH_PEER_CHECKPOINT: &str = "/peer/checkpoint";
+/// `POST`: a nonce of 32 bytes → a holder's confirmation of its state, proven with its shares (threshold.md §11).
+pub const PATH_PEER_CONFIRM: &str = "/peer/confirm";
 /// Node: clock reading. POST [`ClockAsk`]. Answer: one reading's encoding.
 pub const PATH_PEER_CLOCK: &str = "/peer/clock";
 /// Node: monotonic reading for an action. POST action id (16 bytes). Answer [`crate::governance::Mono`] as `i ‖ elapsed_ms ‖ sig`.
@@ -114,6 +116,8 @@ pub const PATH_PEER_REACH: &str = "/peer/reach";
 pub const PATH_PEER_ROSTER: &str = "/peer/roster";
 /// Node: request for a signature. POST [`crate::roster::Retirement`] without signatures. Answer: the same with this node's.
 pub const PATH_PEER_RETIRE: &str = "/peer/retire";
+/// Node: request for a signature that this node serves. POST [`crate::removal::RemovalRequest`]. Answer: `sig(64)`.
+pub const PATH_PEER_REMOVAL: &str = "/peer/removal";
 /// Node: report to the leader. POST [`crate::collateral::MissingCollateral`].
 pub const PATH_PEER_WANTS: &str = "/peer/wants";
 /// Node: message of the pairwise setup of an ECDSA root.

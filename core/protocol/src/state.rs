@@ -31,10 +31,10 @@ use crate::sign::SignKey;
 use crate::upgrade::{Format, Support};
 
 use canonical::state_struct;
-pub use canonical::{Blob, Canonical, Outline};
+pub use canonical::{Blob, Canonical, FieldMap, FieldSpan, Outline};
 pub use generations::{DestroyedRow, Rotation};
 pub use intents::OpenIntents;
-pub use shares::{AttemptRow, PackageRow, Resharing, RootRow, Sources};
+pub use shares::{AttemptRow, OldSharesRow, PackageRow, Resharing, RootRow, Sources};
 pub use sign::{AskRow, EnvRow, SignRow, SignedRow};
 pub use table::Table;
 
@@ -188,10 +188,10 @@ state_struct!(
         operators: Operators,
         /// Timelock, seconds.
         timelock_s: u64,
-        /// Version of each object that an action has changed. Vouched for by the cosigners; none may be lower than the receiver's own, or
-        /// than a stored action implies.
+        /// Version of each object that an action has changed. Vouched for by the operators: one above the receiver's own must follow
+        /// from a stored action.
         versions: Table<Object, u64>,
-        /// Revoked objects. Vouched for by the operators: it must equal the keys of `revocations`.
+        /// Revoked objects. Vouched for by the operators: it must equal the objects whose row of `revocations` is a `Revoke`.
         revoked: BTreeSet<Object>,
         /// Pending actions by id. Vouched for by the cosigners; ids and signatures are verified, but not that the signers are operators.
         pending: BTreeMap<[u8; 16], PendingRow>,
@@ -203,8 +203,8 @@ state_struct!(
         /// The action that set the present state of each object. Vouched for by `k` operators of its time; at an unchanged version it must
         /// equal the receiver's own.
         proofs: Table<Object, ProofRow>,
-        /// The action behind each revocation in force. Vouched for by `r` operators of its time; at an unchanged version it must equal the
-        /// receiver's own.
+        /// The last `Revoke` or `Unrevoke` of each object. Vouched for by `r` or `k` operators of its time; only a later one may replace
+        /// the receiver's own.
         revocations: BTreeMap<Object, ProofRow>,
         /// Node measurements allowed: platform byte and measurement. Vouched for by the genesis document, or by the operators through
         /// `proofs`.
@@ -348,6 +348,18 @@ state_struct!(
     since Format::COMPACT_INTENTS {
         /// The newest view of the chain. Vouched for by the cosigners; a holder uses it only once its own providers show it.
         chain_view: Option<View>,
+    }
+    since Format::SIGNED_VERSIONS {
+        /// The last `ForgetAppKeys` of each app. Vouched for by `k` operators of its time.
+        forgotten: BTreeMap<AppId, ProofRow>,
+    }
+    since Format::SIGNED_VERSIONS {
+        /// The random value of each dealer of the last attempt that was opened. A dealer relies only on its own, which it remembers.
+        challenges: BTreeMap<NodeIndex, [u8; 32]>,
+    }
+    since Format::OLD_SHARES {
+        /// The past epochs of which shares may still exist. Vouched for by the cosigners alone.
+        old_shares: BTreeMap<Epoch, OldSharesRow>,
     }
 );
 

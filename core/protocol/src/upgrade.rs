@@ -10,7 +10,7 @@ use crate::ids::{ClusterId, NodeIndex};
 use crate::layout::Field;
 use crate::wire_layout;
 
-/// A format version. Every cluster begins with [`Format::FIRST`].
+/// A format version. Every cluster begins with [`Format::FOUNDING`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Format(pub u16);
 
@@ -22,8 +22,14 @@ impl Format {
     /// The format of release 0.2.0. Open intents expire sooner, and have a compact encoding. Holders answer without a `go`. The state is
     /// hashed by pages, and its size is limited. Contracts on a chain can be the authority.
     pub const COMPACT_INTENTS: Self = Self(3);
+    /// Every version of an object has its signed action in the state, and Joins answer the dealers' challenges (ADR 0073).
+    pub const SIGNED_VERSIONS: Self = Self(4);
+    /// The state counts the unerased shares of each past epoch.
+    pub const OLD_SHARES: Self = Self(5);
+    /// The format of a new or recovered cluster, and the oldest in which this build takes part. Older states are read only from backups.
+    pub const FOUNDING: Self = Self::SIGNED_VERSIONS;
     /// The newest format that this build knows.
-    pub const NEWEST: Self = Self::COMPACT_INTENTS;
+    pub const NEWEST: Self = Self::SIGNED_VERSIONS;
 }
 
 impl fmt::Display for Format {

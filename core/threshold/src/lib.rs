@@ -15,6 +15,7 @@
 //! | [`answer`] | partials sealed to a client's one-time key |
 //! | [`dkg`] | distributed key generation: dealer, recipient, verdict, ceremony |
 //! | [`share`] | typed shares of the roots |
+//! | [`possession`] | proof that a holder has its share |
 //! | [`node_key`] | signatures of ceremony messages |
 //! | [`custodian_key`] | private keys of a custodian |
 //! | [`sign`] | threshold signatures: FROST, ECDSA |
@@ -38,6 +39,7 @@ pub mod keys;
 mod known_answers;
 pub mod node_key;
 pub mod output_cache;
+pub mod possession;
 pub mod prf;
 pub mod shamir;
 pub mod share;

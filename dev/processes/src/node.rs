@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::error::ClusterError;
 use super::hosts::Hosts;
 use super::http;
+use super::ports::free_port;
 use super::process::{Process, run};
 use super::spec::PLAIN_HOST;
 
@@ -33,6 +34,7 @@ pub struct Node {
     pub(crate) hosts: Option<Hosts>,
     /// The file of its network namespace.
     namespace: Option<PathBuf>,
+    name: String,
     dir: PathBuf,
     process: Option<Process>,
 }
@@ -50,6 +52,7 @@ impl Node {
             arguments: Vec::new(),
             hosts: None,
             namespace: None,
+            name: format!("node-{seat}"),
             dir,
             process: None,
         }
@@ -70,7 +73,18 @@ impl Node {
     /// The name of the node's files and of its machine.
     #[must_use]
     pub fn name(&self) -> String {
-        format!("node-{}", self.seat)
+        self.name.clone()
+    }
+
+    /// Configures a second process on this node's machine, with an empty data folder and ports of its own. It does not run yet.
+    pub fn second_process(&self) -> Result<Self, ClusterError> {
+        let new = Self::new(self.seat, [free_port()?, free_port()?], self.program.clone(), self.environment.clone(), self.dir.clone());
+        let second = Self { name: format!("{}-second", self.name), ..new };
+        std::fs::copy(self.config(), second.config()).map_err(|error| ClusterError::file(second.config(), error))?;
+        second.reconfigure(&format!("{}.data", self.name), &format!("{}.data", second.name))?;
+        second.reconfigure(&self.address.to_string(), &second.address.to_string())?;
+        second.reconfigure(&self.admin.to_string(), &second.admin.to_string())?;
+        Ok(second)
     }
 
     /// The node's address in the genesis document.
@@ -207,9 +221,7 @@ impl Node {
     /// Fails with the node's own reason if it is not ready.
     pub fn check_ready(&mut self) -> Result<(), ClusterError> {
         self.check_running()?;
-        // Release 0.1.0 has only `/readyz`, with the same meaning.
-        let answer = http::get(self.admin, "/readyz/native")?;
-        match if answer.0 == 404 { http::get(self.admin, "/readyz")? } else { answer } {
+        match http::get(self.admin, "/readyz/native")? {
             (200, _) => Ok(()),
             (code, body) => Err(ClusterError::unexpected(self.name(), format!("{code}: {}", body.trim()))),
         }

@@ -110,6 +110,13 @@ pub(super) const ALERTS: &[Alert] = &[
         remedy: "Read the logs of the nodes that `/status` lists in `resharing.not_live`.",
     },
     Alert {
+        name: "KmsOldSharesSuffice",
+        severity: WARNING,
+        when: Holds(r#"max by (job) (kms_node_alarm{alarm="OLD_SHARES_SUFFICE"}) == 1"#, "10m"),
+        summary: "Enough holders of one past epoch of {{ $labels.job }} to give the roots have not reported an erasure.",
+        remedy: "Make sure that their VMs have ended, or replace the roots.",
+    },
+    Alert {
         name: "KmsRefreshOverdue",
         severity: WARNING,
         when: Holds(r#"max by (job) (kms_node_alarm{alarm="REFRESH_OVERDUE"}) == 1"#, "10m"),
@@ -134,7 +141,7 @@ pub(super) const ALERTS: &[Alert] = &[
         name: "KmsBuildsMixed",
         severity: WARNING,
         when: Holds(r#"max by (job) (kms_node_alarm{alarm="BUILDS_MIXED"}) == 1"#, "1h"),
-        summary: "The nodes of {{ $labels.job }} run different releases, so no collateral is pinned.",
+        summary: "The nodes of {{ $labels.job }} run different releases, so no collateral can be imported.",
         remedy: "Finish the upgrade, or go back on the updated nodes.",
     },
     Alert {

@@ -70,6 +70,7 @@ const ROWS: &[(&str, &[(&str, &str)])] = &[
         &[
             ("Epoch of the share", "kms_node_share_epoch"),
             ("Age of the shares", "kms_node_epoch_age_seconds"),
+            ("Unerased old shares", "kms_node_old_shares_max"),
             ("Backup counts", "kms_node_backup_counts"),
             ("Custodians' proofs", "kms_node_backup_proofs"),
             ("Age of the proof", "kms_node_backup_proof_age_seconds"),

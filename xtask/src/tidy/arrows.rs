@@ -31,12 +31,26 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("onchain", &[]),
     ("runtime", &["attest"]),
     ("ledger", &["attest", "policy", "threshold", "audit", "certificates"]),
+    ("guard", &["attest", "threshold", "certificates", "release", "ledger"]),
     ("raft", &["ledger", "runtime", "storage", "ratls"]),
     (
         "actors",
-        &["attest", "authority", "policy", "threshold", "audit", "certificates", "release", "ledger", "runtime", "storage", "ratls"],
+        &[
+            "attest",
+            "authority",
+            "policy",
+            "threshold",
+            "audit",
+            "certificates",
+            "release",
+            "ledger",
+            "guard",
+            "runtime",
+            "storage",
+            "ratls",
+        ],
     ),
-    ("member", &["policy", "threshold", "audit", "ledger", "runtime", "storage", "raft", "actors"]),
+    ("member", &["policy", "threshold", "audit", "ledger", "guard", "runtime", "storage", "raft", "actors"]),
     ("client", &["attest", "policy", "threshold", "audit", "certificates", "prpc", "ratls"]),
     (
         "node",
@@ -116,6 +130,7 @@ const PROOF: &[&str] = &[
     "dstack-enclave-init",
     "dstack-storage-torment",
     "dstack-rules",
+    "dstack-model",
     "dstack-sim",
     "dstack-harness",
     "dstack-fuzz-targets",
@@ -125,7 +140,7 @@ const PROOF: &[&str] = &[
 ];
 
 /// Independent oracles of tests: never linked into a product.
-const TESTS_ONLY: &[&str] = &["shamir_secret_sharing", "voprf", "proptest", "criterion"];
+const TESTS_ONLY: &[&str] = &["shamir_secret_sharing", "voprf", "proptest", "criterion", "stateright"];
 
 /// Crates inside a fence of deny.toml (which knows no dev-dependencies) for their tests alone.
 const FENCED_FOR_TESTS: &[(&str, &str)] = &[("dstack-util", "axum")];

@@ -85,15 +85,16 @@ pub(super) async fn checkpoint_is_not_cosigned(world: World) {
     sleep(9000).await;
 }
 
-/// A node without its records helps to commit a checkpoint, but signs nothing. The third node then needed a snapshot that only it could have
-/// cosigned, and the first needed its vouch: neither ever came back.
+/// A node without its records helped to commit a checkpoint, but signed nothing. The third node then needed a snapshot that only it could
+/// have cosigned, and the first needed its vouch: neither ever came back. Such a node now helps to commit nothing.
 pub(super) async fn checkpoint_with_an_unconfirmed_node(world: World) {
     led_by_a(world).await;
     let _behind = lose(world, |request| request.to == C && matches!(request.route, Route::Raft(RpcKind::Append | RpcKind::Snapshot)));
+    let _c_does_not_stand = lose(world, |request| request.from == C && request.route == Route::Raft(RpcKind::PreVote));
     lose_disk(world, B, false).await;
     sleep(2000).await;
-    propose(world, A, Command::Checkpoint).await.unwrap();
-    sleep(2000).await;
+    let refusal = propose(world, A, Command::Checkpoint).await.unwrap_err().unwrap();
+    assert_eq!(refusal.code, dstack_protocol::RefusalCode::NoLeader);
 }
 
 /// A follower gets a snapshot of entries that it has. Installing it set openraft's record of the log back, which ends a debug build.

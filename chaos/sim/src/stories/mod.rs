@@ -8,12 +8,14 @@ mod forger;
 mod keys;
 pub(crate) mod kill_table;
 mod old_disks;
-mod opening;
+pub(crate) mod opening;
 mod recovery;
 mod regions;
 mod replication;
 mod resharing;
+mod revocations;
 mod roster;
+mod second_processes;
 mod snapshots;
 mod speed;
 mod upgrades;
@@ -21,8 +23,8 @@ mod upgrades;
 use dstack_protocol::RootTag;
 
 use crate::faults::Script;
-use crate::liars;
 use crate::plan::Plan;
+use crate::{forgery, liars, thief};
 
 const PURGING: Plan = Plan { log_kept_entries: 0, ..Plan::RAFT };
 const RAFT_OF_FIVE: Plan = Plan { nodes: 5, ..Plan::RAFT };
@@ -121,6 +123,13 @@ pub(crate) fn all() -> Vec<Story> {
         resharing::share_is_lost_while_four_epochs_are_kept: Plan::CLUSTER,
         resharing::holder_returns_among_strangers: Plan { keyless: 4, ..FIVE },
         resharing::holder_returns_to_a_snapshot_of_strangers: Plan { keyless: 4, log_kept_entries: 0, ..FIVE },
+        forgery::every_field_is_forged: Plan { roots: &[RootTag::Prf, RootTag::Ca], ..Plan::CLUSTER },
+        thief::a_visit_before_a_refresh_and_one_after_it_give_no_root: Plan::CLUSTER,
+        revocations::one_operator_revokes_during_a_restart: KEYLESS,
+        revocations::leader_strips_the_proof_from_its_own_revocation: Plan::CLUSTER,
+        revocations::operators_restore_a_node_that_restarted_while_it_was_revoked: Plan { timelock_s: 2, ..Plan::CLUSTER },
+        revocations::operators_undo_a_revocation_that_stopped_the_log: Plan { timelock_s: 2, ..KEYLESS },
+        revocations::operators_restore_a_leader_with_the_longest_log: Plan { timelock_s: 2, ..KEYLESS },
         regions::releases_take_three_round_trips_to_a_majority_at_most: FIVE,
         speed::dead_leader_is_replaced_within_600_ms: Plan::RAFT,
         speed::leader_that_pauses_for_a_second_stays: Plan::RAFT,
@@ -144,6 +153,11 @@ pub(crate) fn all() -> Vec<Story> {
         old_disks::longest_log_is_lost_after_its_report: Plan::CLUSTER,
         old_disks::voters_of_the_first_leader_restart: Plan::RAFT,
         old_disks::operators_resume_without_a_dead_node: Plan::CLUSTER,
+        second_processes::blank_reports_confirm_no_state_that_a_node_has_received: Plan::RAFT,
+        second_processes::without_blank_reports_a_forged_state_gets_no_second_signature: Plan::RAFT,
+        second_processes::second_process_completes_no_majority_in_a_split_network: KEYLESS,
+        second_processes::leader_steps_back_for_a_second_process: Plan::RAFT,
+        second_processes::candidate_that_missed_an_admission_forks_nothing: RAFT_OF_FIVE,
         upgrades::ten_upgrades_under_load: KEYLESS,
         upgrades::downgrade_is_refused_after_the_switch: Plan::CLUSTER,
         upgrades::new_generation_survives_restarts: KEYLESS,

@@ -9,14 +9,14 @@ use crate::guest::Guest;
 use crate::workload::ready;
 use crate::world::World;
 
-pub(super) const A: Seat = Seat(1);
-pub(super) const B: Seat = Seat(2);
-pub(super) const C: Seat = Seat(3);
-pub(super) const D: Seat = Seat(4);
-pub(super) const E: Seat = Seat(5);
+pub(crate) const A: Seat = Seat(1);
+pub(crate) const B: Seat = Seat(2);
+pub(crate) const C: Seat = Seat(3);
+pub(crate) const D: Seat = Seat(4);
+pub(crate) const E: Seat = Seat(5);
 
 /// Waits for a formed, idle cluster that [`A`] leads.
-pub(super) async fn led_by_a(world: World) -> &'static [Guest] {
+pub(crate) async fn led_by_a(world: World) -> &'static [Guest] {
     let guests = ready().await;
     until(10_000, || world.seats().into_iter().all(|seat| world.takes_part(seat)).then_some(())).await.unwrap();
     assert!(world.elect(A).await);
@@ -26,6 +26,6 @@ pub(super) async fn led_by_a(world: World) -> &'static [Guest] {
 }
 
 /// Waits until `holds` is true of the leader's state.
-pub(super) async fn until_state(world: World, holds: impl Fn(&State) -> bool) {
+pub(crate) async fn until_state(world: World, holds: impl Fn(&State) -> bool) {
     until(30_000, || world.read(&holds)?.then_some(())).await.unwrap();
 }

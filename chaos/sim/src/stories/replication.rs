@@ -161,9 +161,9 @@ pub(super) async fn node_that_lost_its_disk_votes_only_after_its_peers_confirm_a
     // Once it is confirmed, its vote counts.
     drop(no_leader);
     let reached = status(world, A);
-    let confirmed = on_raft(world, B, async |raft| raft.confirm(|| Electorate::fixed([A, B, C]), false).await).await.unwrap();
+    let confirmed = on_raft(world, B, async |raft| raft.confirm(|| Electorate::fixed([A, B, C])).await).await.unwrap();
     let Abstention { terms_to, until_index } = confirmed.abstention;
-    assert!(!confirmed.forming && Some(until_index) >= reached.last_index && terms_to >= reached.leadership.term, "{confirmed:?}");
+    assert!(Some(until_index) >= reached.last_index && terms_to >= reached.leadership.term, "{confirmed:?}");
     until(PATIENCE_MS, || world.takes_part(B).then_some(())).await.unwrap();
     assert!(world.elect(A).await);
     let (term, _down) = (status(world, A).leadership.term, inject("kill", &[A], Effect::Down));

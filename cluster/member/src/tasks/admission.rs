@@ -165,7 +165,7 @@ impl Admission {
         let voucher = match state.members.is_empty() {
             true => (claim == Claim::Held || posted).then_some(state.founder_index(seat)),
             // A node vouches only on a state that it trusts.
-            false => state.seats.get(&seat).filter(|row| row.node_key == key && self.member.confirmed.get()).map(|row| row.index),
+            false => state.seats.get(&seat).filter(|row| row.node_key == key && self.member.confirmed()).map(|row| row.index),
         };
         let waiting = admits().map(|row| AdmitBody::digest(&row.admit.body)).collect();
         // A vouch replaces the signer's last one for that seat, so all nodes must prefer the same Admit: the newest that verifies.
@@ -189,6 +189,10 @@ impl Admission {
     async fn admit(&self, seen: &Seen, tries: &mut Backoff) {
         let (seat, node_key, incarnation, (beacon_pos, beacon)) =
             (self.member.claimant.seat, self.member.node_key.public(), seen.incarnation, seen.beacon);
+        // A process that has asked for its seat may get it, so no later start may take itself for blank.
+        if let Err(error) = self.member.records.keep_key() {
+            return error!(reason = format!("{error:#}"), again_s = tries.back_off().as_secs(), "the node key cannot be stored");
+        }
         let report_data = binding::admit(self.cluster_id(), seat, &node_key, incarnation, beacon_pos, &beacon);
         let device = Arc::clone(&self.member.evidence);
         let evidence = match blocking::spawn(move || device.evidence(report_data)).await {

@@ -144,7 +144,7 @@ impl Beacons {
     }
 
     fn due(&self, state: &dstack_protocol::state::State) -> Option<Due> {
-        let voters = view::signers(state)?.keys;
+        let voters = view::signers(state).map(|_| view::timekeepers(state))?;
         let (prev_beacon_pos, prev_beacon) = view::latest_beacon(state).map_or((0, self.cluster_id.0), |(pos, row)| (pos, row.value));
         let timelock_ms = state.governance.timelock_s.saturating_mul(1000);
         let now = (self.now)();

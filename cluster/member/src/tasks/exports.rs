@@ -49,7 +49,7 @@ impl Member {
 }
 
 pub(crate) async fn run(member: Arc<Member>) {
-    member.confirmed.wait().await;
+    member.until_confirmed().await;
     tokio::join!(write_exports(&member), propose_checkpoints(&member));
 }
 

@@ -9,8 +9,8 @@ const SYNC_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(member: Arc<Member>) {
     loop {
-        // The flag is read first: once it is set, no unconfirmed snapshot can replace the state.
-        let is_confirmed = member.confirmed.get();
+        // The phase is read first, so that `received` is not that of a state from before the confirmation.
+        let is_confirmed = member.confirmed();
         let Ok(received) = member.raft.with_state(|machine| machine.received().map(|head| head.size)) else { return };
         let confirmed_above = if is_confirmed { received.unwrap_or(0) } else { u64::MAX };
         tokio::join!(member.heads.fetch_missing(received), member.heads.sign_again(confirmed_above), tokio::time::sleep(SYNC_EVERY));

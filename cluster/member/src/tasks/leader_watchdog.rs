@@ -38,18 +38,22 @@ const ACTIVATION_LATE: Duration = Duration::from_secs(20);
 const TURN: Duration = Duration::from_secs(3);
 
 impl Member {
-    /// Records an entry of the operators.
+    /// Records an entry of the operators. `holds_share` is as for [`Self::sign_removal`].
     ///
     /// # Errors
     /// The code with which `apply` rejects it, or the refusal of the proposal.
-    pub async fn govern(&self, entry: Entry) -> Result<CommandAnswer, Refusal> {
+    pub(crate) async fn govern(&self, entry: Entry, holds_share: bool) -> Result<CommandAnswer, Refusal> {
+        self.note_unrevoke(&entry)?;
         self.serving()?;
         if matches!(entry, Entry::Activate { .. }) {
             return Err(Refusal::new(RefusalCode::TimelockRunning, "an entry of operators", "activation: nodes do that by themselves"));
         }
+        let command = self.command_for(entry.clone(), holds_share).await;
+        let has_proof = matches!(command, Command::Removal(..));
         // Anybody may bring an entry, but what no operator signed costs no log entry.
-        self.check_entry(&entry)?;
-        let answer = self.insist(Command::Governance(entry.clone()), || self.check_entry(&entry).is_err()).await?;
+        self.check_entry_with(&entry, has_proof)?;
+        // A leader that records a revocation without its proof has only made it pending. It is still valid with the proof, so it is not done.
+        let answer = self.insist(command, || self.check_entry_with(&entry, has_proof).is_err()).await?;
         if let Some(code) = answer.outcomes.first().and_then(|outcome| RefusalCode::from_number(outcome.code)) {
             return Err(Refusal::new(code, "an entry that the log accepts", "rejected; it is recorded"));
         }

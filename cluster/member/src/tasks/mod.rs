@@ -46,7 +46,6 @@ pub fn spawn(member: &Arc<Member>, effects: Effects, permit: Later<()>) -> JoinS
     tasks.spawn(roster_sync::follow_state(Arc::clone(member)));
     tasks.spawn(roster_sync::ask_peers(Arc::clone(member)));
     tasks.spawn(reconfiguration::run(Arc::clone(member)));
-    tasks.spawn(crate::confirmation::confirm_with_holders(Arc::clone(member)));
     tasks.spawn(upgrade::run(Arc::clone(member)));
     tasks.spawn(fork_detection::run(Arc::clone(member)));
     tasks

@@ -31,7 +31,7 @@ pub(crate) async fn follow_state(member: Arc<Member>) {
         }
         member.refresh_known();
         if let Ok((proof, own)) = read(&*member.log, |state| (proof_of(state), seating::standing(state, member.seat))) {
-            let next = (proof, member.confirmed.get() && followed_since.elapsed() >= CAUGHT_UP);
+            let next = (proof, member.confirmed() && followed_since.elapsed() >= CAUGHT_UP);
             if next != adopted {
                 if let Err(code) = if next.1 { member.known.reset(&next.0) } else { member.known.extend(&next.0) } {
                     warn!(%code, "the operators of this node's state are not those of its roster.bin");

@@ -114,7 +114,7 @@ impl Timelocks {
     /// restarted and approvers may have left, and each rejected entry stays in every node's log.
     pub(crate) async fn activation(&self, action_id: [u8; 16]) -> Result<Entry, Refusal> {
         let own = self.mono(&action_id)?;
-        let clocks = read(&*self.log, view::clock_keys)?;
+        let clocks = read(&*self.log, view::timekeepers)?;
         // One invalid duration would make `apply` reject the whole activation.
         let counts = |mono: &Mono| {
             let bytes = mono.signed_bytes(&self.cluster_id, &action_id);

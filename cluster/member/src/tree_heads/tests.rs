@@ -62,6 +62,7 @@ impl Files for Folder {
 }
 
 struct World {
+    phase: watch::Sender<Phase>,
     cluster: Cluster,
     wire: Arc<Others>,
     dir: tempfile::TempDir,
@@ -69,7 +70,12 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        Self { cluster: Cluster::new(3, 0), wire: Arc::default(), dir: tempfile::tempdir().unwrap() }
+        Self {
+            phase: watch::Sender::new(Phase::Member),
+            cluster: Cluster::new(3, 0),
+            wire: Arc::default(),
+            dir: tempfile::tempdir().unwrap(),
+        }
     }
 
     fn dir(&self, seat: u16) -> PathBuf {
@@ -82,8 +88,6 @@ impl World {
 
     fn node_over(&self, seat: u16, log: &Arc<SharedLog>) -> Arc<TreeHeads> {
         let key = Arc::clone(&self.cluster.keys[usize::from(seat) - 1]);
-        let confirmed = Arc::new(Confirmed::default());
-        confirmed.set();
         let signatory = Signatory { cluster_id: self.cluster.id, seat: Seat(seat), node_key: key };
         let heads = TreeHeads::new(
             signatory,
@@ -91,7 +95,7 @@ impl World {
             self.wire.clone(),
             KnownSeats::new(&self.cluster.definition),
             Arc::new(Folder(self.dir(seat).with_file_name(""))),
-            confirmed,
+            self.phase.subscribe(),
         );
         self.wire.nodes.lock().unwrap().insert(Seat(seat), Arc::downgrade(&heads));
         heads
@@ -389,17 +393,16 @@ async fn a_snapshot_is_installed_only_with_a_certificate_of_its_head() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_does_not_trust_its_state_signs_nothing_and_vouches_for_no_checkpoint() {
+async fn a_node_that_does_not_trust_its_state_signs_nothing() {
     let w = World::new();
     let node = w.node(1);
-    node.confirmed.unset();
+    w.phase.send_replace(Phase::Joining);
     let head = Head { state_root: [7; 32], ..w.head() };
     node.due(head).await;
-    assert_eq!(node.checkpoint().unwrap_err().code, RefusalCode::NotReady);
     assert!(w.wire.asked.lock().unwrap().is_empty(), "it pushed a signature");
-    assert_eq!(node.checkpoints(), [head]);
-    node.confirmed.set();
-    assert_eq!(node.checkpoint(), Ok(head));
+    w.phase.send_replace(Phase::Confirmed);
+    node.due(head).await;
+    assert!(!w.wire.asked.lock().unwrap().is_empty());
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,6 +8,7 @@ use std::time::Duration;
 use dstack_actors::ports::{Log, Now, read};
 use dstack_ledger::ClusterDefinition;
 use dstack_ledger::commands::collateral::{PinContext, check_pin};
+use dstack_ledger::commands::upgrade;
 use dstack_protocol::collateral::Pin;
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::{Refusal, RefusalCode};
@@ -66,6 +67,11 @@ impl CollateralProposer {
     /// # Errors
     /// The first rule broken; [`RefusalCode::NotYet`] where it is good and the log cannot take it at once: then this node goes on trying.
     pub(crate) async fn import(&self, pin: Pin) -> Result<CommandAnswer, Refusal> {
+        // Two builds might judge an odd bundle differently, which would be a fork. The bundles that nodes fetch and compose are not held up,
+        // so that one node cannot let the collateral expire by a false statement of its build.
+        if read(&*self.log, upgrade::is_mixed)? {
+            return Err(Refusal::new(RefusalCode::BuildsMixed, "nodes that all run one release", "builds of different formats"));
+        }
         self.stage(&pin).await?;
         let proposed = self.propose(pin).await;
         proposed.map_err(|refusal| match refusal.code {

@@ -131,8 +131,8 @@ impl Network for PeerNodes {
         let client = self.client(seat);
         let sent = self.runtime.spawn(async move { client?.post_attested(path, Vec::new().into(), timeout).await.ok() });
         Box::pin(async move {
-            let (status, body, identity) = sent.await.ok()??;
-            (status == 200).then(|| HostAnswer { host: identity.device_id(), body: body.to_vec() })
+            let (status, body, identity, hello) = sent.await.ok()??;
+            (status == 200).then(|| HostAnswer { host: identity.device_id(), node_key: hello.node_key, body: body.to_vec() })
         })
     }
 

@@ -199,15 +199,21 @@ impl Trust {
     /// Whether a node with this identity may be in this seat.
     pub(crate) fn admissible(&self, seat: Seat, identity: &VerifiedIdentity) -> Result<(), Refusal> {
         self.measured(identity)?;
+        self.not_revoked(identity)?;
+        self.has_accepted_tcb(identity)?;
         // The state alone decides: the directory may have a roster that was approved and never activated.
         self.applied.state(|state| is_machine_of(state.grants(), seat, identity)).unwrap_or_else(|| self.of_seat(seat, identity))
     }
 
-    /// As [`Self::measured`], for a connection. A node whose state is old must reach peers with a build that was allowed since.
+    /// Whether a node with this identity gets a connection. A node whose state is old must reach peers with a build that was allowed since.
     fn connectable(&self, identity: &VerifiedIdentity) -> Result<(), Refusal> {
         let known = self.known.get();
         let is_allowed_since = identity.allowed_names(|node| known.allows_since_genesis(node)).next().is_some();
-        if is_allowed_since { self.in_good_standing(identity) } else { self.measured(identity) }
+        if !is_allowed_since {
+            self.measured(identity)?;
+        }
+        self.not_cut_off(identity)?;
+        self.has_accepted_tcb(identity)
     }
 
     /// Whether the log allows this name; before genesis is applied, whether the document does.
@@ -216,7 +222,7 @@ impl Trust {
         self.applied.state(|state| state.governance.allowed_nodes.contains(&key)).unwrap_or_else(|| self.definition.allows(node))
     }
 
-    /// Whether the node has an allowed name, and is in good standing.
+    /// Whether the node has an allowed name.
     fn measured(&self, identity: &VerifiedIdentity) -> Result<(), Refusal> {
         if identity.allowed_names(|node| self.allows(node)).next().is_none() {
             let unendorsed = if identity.missing_endorsement().is_some() { ", on a firmware without a pinned endorsement" } else { "" };
@@ -224,7 +230,7 @@ impl Trust {
             let expected = format!("a node measurement that the log allows on {}", identity.platform().name());
             return Err(Refusal::new(RefusalCode::MeasurementNotAllowed, expected, got));
         }
-        self.in_good_standing(identity)
+        Ok(())
     }
 
     /// The names of a node that operators have allowed, or else its whole measurement.
@@ -233,9 +239,7 @@ impl Trust {
         if names.is_empty() { vec![whole(identity)] } else { names }
     }
 
-    /// Whether the node is not revoked, and its TCB is accepted.
-    fn in_good_standing(&self, identity: &VerifiedIdentity) -> Result<(), Refusal> {
-        self.not_revoked(identity)?;
+    fn has_accepted_tcb(&self, identity: &VerifiedIdentity) -> Result<(), Refusal> {
         // By log time, so that a grace ends for all nodes together; before there is a log, by the own clock.
         let applied = self.applied.state(|state| (state.log_time, state.tcb_known.clone()));
         let (at, known) = applied.unwrap_or_else(|| ((self.now)(), BTreeMap::new()));
@@ -249,6 +253,14 @@ impl Trust {
     /// Whether a connected node may still take part: asked for each request, since a revocation ends no connection by itself.
     pub(crate) fn not_revoked(&self, identity: &VerifiedIdentity) -> Result<(), Refusal> {
         self.name_in_force(identity).map(drop)
+    }
+
+    /// As [`Self::not_revoked`], for a connection and the answers on it. A node that is being restored passes too (ADR 0075).
+    pub(crate) fn not_cut_off(&self, identity: &VerifiedIdentity) -> Result<(), Refusal> {
+        let Err(refusal) = self.not_revoked(identity) else { return Ok(()) };
+        let seat = self.known.get().seat_of(identity.platform_identity()).unwrap_or(Seat(0));
+        let standing = self.applied.state(|state| self.known.unrevokes.standing(state)).ok_or(refusal)?;
+        node_revocation::first_in_force(&standing, seat, self.names(identity)).map(drop)
     }
 
     /// The first of [`Self::names`] that is not revoked.

@@ -19,6 +19,7 @@ use axum::routing::{get, post};
 use dstack_actors::combine::certified_beacon;
 use dstack_actors::ports::read;
 use dstack_attest::CollateralBundle;
+use dstack_ledger::commands::removal::Removal;
 use dstack_ledger::view;
 use dstack_policy::governance as quorum;
 use dstack_protocol::adopt::AdoptBasis;
@@ -309,7 +310,7 @@ async fn genesis_attestation(State(services): State<Arc<Services>>, Path(argumen
 async fn governance(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
     let entry = Entry::decode(&body)?;
     generations::check_authority(&services, &entry).await?;
-    Ok(Encoded(services.member.govern(entry).await?.encode()))
+    Ok(Encoded(services.actors.govern(entry).await?.encode()))
 }
 
 /// The bundle in force: public, vouched for by its vendors.
@@ -343,8 +344,10 @@ impl Services {
     /// Ends when everything that is committed now is applied here. Anybody may ask.
     ///
     /// # Errors
-    /// [`RefusalCode::RateLimited`], [`RefusalCode::NoQuorum`].
+    /// [`RefusalCode::NotReady`], [`RefusalCode::RateLimited`], [`RefusalCode::NoQuorum`].
     pub(crate) async fn committed(&self, peer: &ClientPeer) -> Result<(), Refusal> {
+        // An unconfirmed state may be a leader's forgery, and that leader would also answer the read below.
+        self.member.check_confirmed()?;
         let round = || async {
             let outcome = self.member.raft.linearizable_read(PATIENCE).await;
             outcome.map(drop).map_err(|error| Refusal::new(RefusalCode::NoQuorum, "a linearizable read", error.to_string()))
@@ -384,6 +387,7 @@ async fn apps(
         Some(Some(app_id)) => Bound::Excluded(app_id),
         Some(None) => return Err(Refusal::new(RefusalCode::Malformed, "after= and 20 bytes of hex", "another query").into()),
     };
+    services.member.check_confirmed()?;
     services.reads.take(peer.address.ip(), (services.member.now)())?;
     let shown = read(&*services.member.log, |state| {
         let rows = state.apps.range((after, Bound::Unbounded)).take(APPS_LISTED_MAX).map(|(app_id, row)| {
@@ -464,22 +468,14 @@ async fn policy(
     Ok(Json(shown))
 }
 
-/// The voters and holders that would remain after revoking the object.
+/// The nodes that would remain after revoking the object; null if that takes no node away.
 fn revoking_json(state: &ReplicatedState, object: &Object) -> Value {
-    let left = view::remaining_without(state, object);
-    let stops = left.iter().any(view::Remaining::stops);
-    let operators = &state.governance.operators;
+    let Some(removal) = Removal::of(state, object) else { return Value::Null };
     json!({
-        "stops_the_cluster": stops,
-        // Without a majority the log takes no entry, so none that undoes it.
-        "for_good": left.iter().any(|left| left.root.is_none() && left.stops()),
-        "approvals": if stops { operators.k } else { operators.r },
-        "leaves": left.iter().map(|left| json!({
-            "of": left.root.map_or_else(|| "nodes in force".to_owned(), |root| format!("holders of root {}", root.name())),
-            "before": left.before,
-            "after": left.after,
-            "needed": left.needed,
-        })).collect::<Vec<_>>(),
+        "before": view::seats_in_force(state).count(),
+        "after": removal.remaining.len(),
+        "needed": removal.needed,
+        "approvals_without_proof": state.governance.operators.k,
     })
 }
 

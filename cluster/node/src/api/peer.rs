@@ -15,13 +15,13 @@ use axum::routing::post;
 use dstack_protocol::collateral::MissingCollateral;
 use dstack_protocol::limits::FRAME_BYTES_MAX;
 use dstack_protocol::rpc::{
-    PATH_PEER_APP_EPOCH, PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD,
-    PATH_PEER_MONO, PATH_PEER_PARTIAL, PATH_PEER_PROOFS, PATH_PEER_REACH, PATH_PEER_RETIRE, PATH_PEER_ROSTER, PATH_PEER_SIGN_COMMIT,
-    PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_PAIR_DONE, PATH_PEER_SIGN_ROUND, PATH_PEER_SIGN_RUN, PATH_PEER_SIGN_SETUP, PATH_PEER_SIGN_SHARE,
-    PATH_PEER_UNPROVEN, PATH_PEER_VIEW, PATH_PEER_WANTS,
+    PATH_PEER_APP_EPOCH, PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_CONFIRM, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO,
+    PATH_PEER_HEAD, PATH_PEER_MONO, PATH_PEER_PARTIAL, PATH_PEER_PROOFS, PATH_PEER_REACH, PATH_PEER_REMOVAL, PATH_PEER_RETIRE,
+    PATH_PEER_ROSTER, PATH_PEER_SIGN_COMMIT, PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_PAIR_DONE, PATH_PEER_SIGN_ROUND, PATH_PEER_SIGN_RUN,
+    PATH_PEER_SIGN_SETUP, PATH_PEER_SIGN_SHARE, PATH_PEER_UNPROVEN, PATH_PEER_VIEW, PATH_PEER_WANTS,
 };
 use dstack_protocol::{Refusal, RefusalCode, Wire};
-use dstack_raft::peers;
+use dstack_raft::{RpcKind, peers};
 use dstack_ratls::NodePeer;
 use tracing::field::Empty;
 use tracing::{Instrument as _, trace_span};
@@ -45,8 +45,10 @@ pub(crate) fn router(services: Arc<Services>) -> Router {
         .route(PATH_PEER_HEAD, post(member))
         .route(PATH_PEER_COSIGNED_HEAD, post(member))
         .route(PATH_PEER_CHECKPOINT, post(member))
+        .route(PATH_PEER_CONFIRM, post(member))
         .route(PATH_PEER_CLOCK, post(member))
         .route(PATH_PEER_MONO, post(member))
+        .route(PATH_PEER_REMOVAL, post(member))
         .route(PATH_PEER_RETIRE, post(member))
         .route(PATH_PEER_APP_EPOCH, post(member))
         .route(PATH_PEER_VIEW, post(member))
@@ -81,8 +83,15 @@ async fn limit_seat_bytes(
 }
 
 /// Refuses peers whose platform is not that of their seat, and those that operators revoked, Raft's RPCs and proposals included.
+/// A node that is being restored may send the few requests that it needs to follow the log.
 async fn seated(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>, request: Request, next: Next) -> Response {
-    match services.trust.of_seat(peer.hello.seat, &peer.identity).and_then(|()| services.trust.not_revoked(&peer.identity)) {
+    let (path, seat, node_key) = (request.uri().path(), peer.hello.seat, &peer.hello.node_key);
+    let is_restored = || match path.rsplit('/').next().and_then(RpcKind::from_name) {
+        Some(kind) => services.member.hears_while_restored(kind, seat, node_key),
+        None => services.member.answers_while_restored(path, seat, node_key),
+    };
+    let not_revoked = || services.trust.not_revoked(&peer.identity).or_else(|refusal| if is_restored() { Ok(()) } else { Err(refusal) });
+    match services.trust.of_seat(peer.hello.seat, &peer.identity).and_then(|()| not_revoked()) {
         Ok(()) => next.run(request).await,
         Err(refusal) => Refused(refusal).into_response(),
     }

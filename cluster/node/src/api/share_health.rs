@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use dstack_actors::ports::read;
-use dstack_ledger::commands::epochs;
+use dstack_ledger::commands::{epochs, old_shares};
 use dstack_ledger::health::{self, Alarm, participant_name};
 use dstack_ledger::view;
 use dstack_protocol::NodeIndex;
@@ -64,6 +64,7 @@ pub(super) fn resharing(state: &State) -> Value {
         "not_live": not_live.map(name).collect::<Vec<_>>(),
         "convicted": resharing.convicted.keys().map(name).collect::<Vec<_>>(),
         "failing": resharing.failures.iter().map(|(index, count)| (name(index), *count)).collect::<BTreeMap<_, _>>(),
+        "old_shares_max": old_shares::count_max(state),
         "unerased": resharing.unerased.iter().map(|(index, epoch)| (name(index), epoch.0)).collect::<BTreeMap<_, _>>(),
     })
 }
@@ -75,6 +76,9 @@ pub(super) fn gauges(services: &Services) {
     }
     if let Some(margin) = margin(services) {
         metrics::gauge!("kms_node_threshold_margin").set(margin);
+    }
+    if let Ok(count) = read(&*services.member.log, old_shares::count_max) {
+        metrics::gauge!("kms_node_old_shares_max").set(u32::try_from(count).unwrap_or(u32::MAX));
     }
     if let Ok(Some(age_ms)) = read(&*services.member.log, health::epoch_age_ms) {
         metrics::gauge!("kms_node_epoch_age_seconds").set(Duration::from_millis(age_ms));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use dstack_actors::combine::Combine;
 use dstack_certificates::temp_ca::temp_ca;
-use dstack_member::joining::FirstRun;
+use dstack_ledger::start::Phase;
 use dstack_protocol::policy::Rate;
 use dstack_protocol::sign::ServerForm;
 use dstack_ratls::dstack_server::{DstackServer, DstackSetup, Verify};
@@ -70,14 +70,14 @@ impl Listeners {
     }
 }
 
-/// Starts the configured listeners. `Onboard` starts only if `unconfirmed` shows that this node never took part in its cluster.
+/// Starts the configured listeners. `Onboard` starts only if the `first_phase` shows that this node never took part in its cluster.
 ///
 /// # Errors
 /// An address cannot be bound, or a file in the data directory is none of ours.
 pub(crate) async fn start_configured(
     services: &Arc<Services>,
     config: &Config,
-    unconfirmed: Option<FirstRun>,
+    first_phase: Phase,
     runtime: &Handle,
     stop: &CancellationToken,
 ) -> anyhow::Result<Listeners> {
@@ -93,7 +93,7 @@ pub(crate) async fn start_configured(
         stop.cancelled().await;
         running.stopped().await;
     };
-    let Some(onboard) = dstack.onboard.as_ref().filter(|_| unconfirmed == Some(FirstRun(true))) else {
+    let Some(onboard) = dstack.onboard.as_ref().filter(|_| first_phase == Phase::Blank) else {
         let running = start(parts, dstack, runtime, stop.clone()).await?;
         listeners.listening.push(runtime.spawn(stopped(running, stop.clone())));
         return Ok(listeners);

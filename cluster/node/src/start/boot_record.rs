@@ -1,42 +1,77 @@
-//! Boot record: the readability of local records, and whether this node ever voted.
+//! Boot record: the layout of the data folder, the readability of its records, and the marker in the store.
 //!
-//! Owns: the file `standing`, and the in-memory record key of a node that cannot seal. Never: touches records that were written under a
-//! device's key. Source: threshold.md §6; architecture.md §7 "Rollback of a disk", §8.
+//! Never: touches records that were written under a device's key. Source: threshold.md §6; architecture.md §7, §8; ADR 0074.
 //!
-//! The file is not secret and proves nothing. A host that alters it gains no vote, because a node without its records votes only after its
-//! peers confirmed its position (`dstack_raft::Confirmation`).
+//! The files here are not secret and prove nothing. Whether the records count is decided by the marker, which the host cannot write.
 
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
 
 use anyhow::{Context as _, bail};
-use dstack_member::joining::FirstRun;
+use dstack_ledger::start::{Marker, Phase};
+use dstack_member::ports::StartRecords;
 use dstack_secret::Secret;
 use dstack_storage::{LogStore, RecordKey};
 use tracing::warn;
 
+use super::identity::KeyFile;
 use crate::adapters::files::write_durably;
 
 const FILE: &str = "standing";
+/// It exists while the audit log beside it holds what nobody has confirmed. A node that cannot seal has no marker to tell that by.
+const UNCONFIRMED_FILE: &str = "unconfirmed";
 const RAFT: &str = "raft";
 /// Files that only a device with a sealing key writes.
 const SEALED: [&str; 2] = ["node-key.sealed", "shares"];
+/// The name of the marker in the store.
+const MARKER: &str = "marker";
 
-/// Content of the file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Record {
-    /// The records are under a key that was in memory only.
-    keyless: bool,
-    /// This node took part in the cluster.
-    took_part: bool,
-    /// The others confirmed what the last run received.
-    confirmed: bool,
-}
+/// The two contents of the file.
+const KEYLESS: &str = "layout 2 key-in-memory";
+const SEALING: &str = "layout 2 key-of-device";
 
 #[derive(Debug)]
 pub(crate) struct BootRecord {
-    path: PathBuf,
+    data_dir: PathBuf,
     keyless: bool,
-    before: Option<Record>,
+    /// Whether the last run had its record key in memory only.
+    was_keyless: bool,
+}
+
+/// The records of one log of a running node.
+pub(crate) struct Records {
+    pub(crate) disk: BootRecord,
+    /// Weak, so that a member which outlives its log does not keep the files of the store locked.
+    pub(crate) store: Weak<LogStore>,
+    pub(crate) node_key: [u8; 32],
+    pub(crate) key_file: Arc<KeyFile>,
+}
+
+impl Records {
+    /// Derives the phase in which this log begins, and notes the start in the folder.
+    ///
+    /// # Errors
+    /// The store cannot be read, or the folder cannot be written.
+    pub(crate) fn begin(&self) -> anyhow::Result<Phase> {
+        let marker = read_marker(&*self.store()?, &self.node_key)?;
+        self.disk.begin(marker)?;
+        Ok(Phase::at_start(marker, self.key_file.is_unused()))
+    }
+
+    fn store(&self) -> anyhow::Result<Arc<LogStore>> {
+        self.store.upgrade().context("the store is closed")
+    }
+}
+
+impl StartRecords for Records {
+    fn keep_key(&self) -> anyhow::Result<()> {
+        self.key_file.write()
+    }
+
+    fn keep_marker(&self, marker: Option<Marker>) -> anyhow::Result<()> {
+        write_marker(&*self.store()?, &self.node_key, marker)?;
+        self.disk.note_confirmed(marker.is_some())
+    }
 }
 
 impl BootRecord {
@@ -45,15 +80,12 @@ impl BootRecord {
     /// # Errors
     /// The text reports what is in the way and what to do; nothing was changed.
     pub(crate) fn read(data_dir: &Path, keyless: bool) -> anyhow::Result<Self> {
-        let path = data_dir.join(FILE);
-        let before = match std::fs::read_to_string(&path) {
-            Ok(text) => {
-                Some(parse(&text).with_context(|| format!("{}: not written by a node; move the data directory away", path.display()))?)
-            }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
-        };
-        Ok(Self { path, keyless, before })
+        Ok(Self { data_dir: data_dir.to_owned(), keyless, was_keyless: read_layout(data_dir)? == Some(KEYLESS) })
+    }
+
+    /// Adds what the process knows itself: whether it has had a log here under a key in memory. The host may have removed the note of that.
+    pub(super) fn after_own_log(self, had_log: bool) -> Self {
+        Self { was_keyless: self.was_keyless || had_log, ..self }
     }
 
     /// The record key of a node whose device has none: new for each run. Removes the records of the run before, which nobody can read
@@ -73,7 +105,7 @@ impl BootRecord {
         }
         let raft = data_dir.join(RAFT);
         if holds(&RAFT) {
-            if !self.before.is_some_and(|before| before.keyless) {
+            if !self.was_keyless {
                 bail!("{}: {foreign}", raft.display());
             }
             std::fs::remove_dir_all(&raft).with_context(|| format!("cannot remove {}", raft.display()))?;
@@ -85,70 +117,79 @@ impl BootRecord {
 
     /// Whether the last run ended before the others confirmed what it had received: anybody may have made that up.
     pub(crate) fn left_unconfirmed(&self) -> bool {
-        self.before.is_some_and(|before| !before.confirmed)
+        self.data_dir.join(UNCONFIRMED_FILE).exists()
     }
 
-    /// Whether this node must be confirmed by the others before it votes, and if so whether it knows that it never took part.
-    /// `own_record`: the store holds records that were confirmed. Notes it durably.
-    ///
-    /// # Errors
-    /// The file cannot be written.
-    pub(crate) fn begin(&self, own_record: bool) -> anyhow::Result<Option<FirstRun>> {
-        if own_record {
-            return Ok(None);
+    /// Notes a start on a store with `marker`.
+    pub(super) fn begin(&self, marker: Option<Marker>) -> anyhow::Result<()> {
+        // A node with records writes nothing, so that it can start on a full disk.
+        if marker.is_some() {
+            return Ok(());
         }
-        // A node with a share took part, regardless of this file.
-        let shares = self.path.with_file_name("shares");
-        let has_share = shares.read_dir().is_ok_and(|mut entries| entries.next().is_some());
-        let took_part = has_share || self.before.is_some_and(|before| before.took_part);
-        self.note(if took_part { RETURNING } else { UNCONFIRMED })?;
-        Ok(Some(FirstRun(!took_part)))
+        self.note_confirmed(false)?;
+        write_durably(&self.data_dir.join(FILE), format!("{}\n", if self.keyless { KEYLESS } else { SEALING }).as_bytes())
     }
 
-    /// Notes that this node takes part from now on: in the store, which the host cannot write, and in this file.
-    ///
-    /// # Errors
-    /// One of them cannot be written; the node must not vote.
-    pub(crate) fn note_confirmed(&self, store: &LogStore) -> anyhow::Result<()> {
-        store.save_state(CONFIRMED, &[1]).context("store")?;
-        self.note(CONFIRMED)
-    }
-
-    fn note(&self, standing: &str) -> anyhow::Result<()> {
-        write_durably(&self.path, format!("{} {standing}\n", if self.keyless { KEYLESS } else { SEALING }).as_bytes())
+    pub(super) fn note_confirmed(&self, is_confirmed: bool) -> anyhow::Result<()> {
+        let path = self.data_dir.join(UNCONFIRMED_FILE);
+        if !is_confirmed {
+            return write_durably(&path, b"");
+        }
+        match std::fs::remove_file(&path) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                Err(error).with_context(|| format!("cannot remove {}", path.display()))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
-/// Whether the records of a store were confirmed by the others, or are the node's own from the first day.
+/// The content of the file, or `None` in a new folder. It changes nothing.
+///
+/// # Errors
+/// The folder has the layout of another release, or the file is none of ours.
+pub(crate) fn read_layout(data_dir: &Path) -> anyhow::Result<Option<&'static str>> {
+    let path = data_dir.join(FILE);
+    let text = match std::fs::read_to_string(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
+    };
+    if let Some(layout) = [KEYLESS, SEALING].into_iter().find(|layout| *layout == text.trim_end()) {
+        return Ok(Some(layout));
+    }
+    if matches!(text.split_once(' '), Some(("key-in-memory" | "key-of-device", _))) {
+        bail!(
+            "{}: expected a data folder of layout 2, got one of release 0.2.0, and nothing in it was changed; recover the cluster from a \
+             backup into new folders, or move this one away",
+            data_dir.display()
+        );
+    }
+    bail!("{}: not written by a node of this release; move the data directory away", path.display())
+}
+
+/// The marker that the node with `node_key` has left in `store`. That of another key is none: the host may have removed or exchanged the
+/// file of the key, and a new key must not inherit the permissions of the old one.
 ///
 /// # Errors
 /// The store cannot be read.
-pub(crate) fn is_confirmed(store: &LogStore) -> anyhow::Result<bool> {
-    Ok(store.load_state(CONFIRMED).context("store")?.is_some())
+pub(crate) fn read_marker(store: &LogStore, node_key: &[u8; 32]) -> anyhow::Result<Option<Marker>> {
+    let stored = store.load_state(MARKER).context("store")?;
+    let is_stored = |marker: &Marker| stored.as_deref() == Some(encode_marker(node_key, Some(*marker)).as_slice());
+    Ok([Marker::Founding, Marker::Member].into_iter().find(is_stored))
 }
 
-const KEYLESS: &str = "key-in-memory";
-const SEALING: &str = "key-of-device";
-const CONFIRMED: &str = "confirmed";
-/// It never took part.
-const UNCONFIRMED: &str = "unconfirmed";
-/// It took part, and lost its records since.
-const RETURNING: &str = "returning";
+pub(super) fn write_marker(store: &LogStore, node_key: &[u8; 32], marker: Option<Marker>) -> anyhow::Result<()> {
+    store.save_state(MARKER, &encode_marker(node_key, marker)).context("store")
+}
 
-fn parse(text: &str) -> anyhow::Result<Record> {
-    let (key, standing) = text.trim_end().split_once(' ').context("want two words")?;
-    let keyless = match key {
-        KEYLESS => true,
-        SEALING => false,
-        _ => bail!("want {KEYLESS} or {SEALING}"),
+fn encode_marker(node_key: &[u8; 32], marker: Option<Marker>) -> Vec<u8> {
+    let kind = match marker {
+        None => 0,
+        Some(Marker::Founding) => 1,
+        Some(Marker::Member) => 2,
     };
-    let (took_part, confirmed) = match standing {
-        CONFIRMED => (true, true),
-        RETURNING => (true, false),
-        UNCONFIRMED => (false, false),
-        _ => bail!("want {CONFIRMED}, {RETURNING} or {UNCONFIRMED}"),
-    };
-    Ok(Record { keyless, took_part, confirmed })
+    [&[kind], node_key.as_slice()].concat()
 }
 
 #[cfg(test)]
@@ -165,30 +206,23 @@ mod tests {
     }
 
     #[test]
-    fn a_device_with_a_key_votes_by_its_own_record_once_it_was_confirmed() {
-        let dir = tempfile::tempdir().unwrap();
+    fn a_marker_holds_for_its_own_key_until_it_is_cleared() {
         let store = store();
-        assert!(!is_confirmed(&store).unwrap());
-        assert_eq!(at(dir.path(), false).begin(false).unwrap(), Some(FirstRun(true)));
-        // It ended before it was confirmed: what it received meanwhile is no record of votes.
-        assert!(at(dir.path(), false).left_unconfirmed());
-        assert_eq!(at(dir.path(), false).begin(false).unwrap(), Some(FirstRun(true)));
-        at(dir.path(), false).note_confirmed(&store).unwrap();
-        assert!(is_confirmed(&store).unwrap() && !at(dir.path(), false).left_unconfirmed());
-        assert_eq!(at(dir.path(), false).begin(true).unwrap(), None);
-        // Its records vanished: it knows that it took part, and nothing that it is sent then counts as its own at the start after.
-        for _ in 0..2 {
-            assert_eq!(at(dir.path(), false).begin(false).unwrap(), Some(FirstRun(false)));
-            assert!(at(dir.path(), false).left_unconfirmed());
+        assert_eq!(read_marker(&store, &[1; 32]).unwrap(), None);
+        for marker in [Some(Marker::Founding), Some(Marker::Member), None] {
+            write_marker(&store, &[1; 32], marker).unwrap();
+            assert_eq!([1, 2].map(|key| read_marker(&store, &[key; 32]).unwrap()), [marker, None]);
         }
     }
 
     #[test]
-    fn a_host_that_removes_the_note_makes_no_first_run_of_a_node_with_a_share() {
+    fn refuses_a_folder_of_release_0_2_0() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::create_dir(dir.path().join("shares")).unwrap();
-        std::fs::write(dir.path().join("shares/prf"), b"sealed").unwrap();
-        assert_eq!(at(dir.path(), false).begin(false).unwrap(), Some(FirstRun(false)));
+        for text in ["key-in-memory confirmed\n", "key-of-device returning\n"] {
+            std::fs::write(dir.path().join(FILE), text).unwrap();
+            let refused = read_layout(dir.path()).unwrap_err().to_string();
+            assert!(refused.contains("got one of release 0.2.0") && refused.contains("from a backup"), "{refused}");
+        }
     }
 
     fn store() -> LogStore {
@@ -197,22 +231,22 @@ mod tests {
     }
 
     #[test]
-    fn a_device_without_a_key_is_confirmed_anew_at_each_start_and_remembers_that_it_took_part() {
+    fn a_device_without_a_key_removes_its_records_and_remembers_whether_they_were_confirmed() {
         let dir = tempfile::tempdir().unwrap();
         let first = at(dir.path(), true);
-        first.key_in_memory(dir.path()).unwrap();
-        assert_eq!(first.begin(false).unwrap(), Some(FirstRun(true)));
+        first.begin(None).unwrap();
         with_records(dir.path());
-        first.note_confirmed(&store()).unwrap();
+        assert!(at(dir.path(), true).left_unconfirmed());
+        first.note_confirmed(true).unwrap();
         let second = at(dir.path(), true);
         second.key_in_memory(dir.path()).unwrap();
         assert!(!dir.path().join(RAFT).exists(), "unreadable records stay");
-        assert_eq!(second.begin(false).unwrap(), Some(FirstRun(false)));
+        assert!(!second.left_unconfirmed());
     }
 
     #[test]
     fn records_under_a_device_key_are_never_removed() {
-        for (file, note) in [("node-key.sealed", None), ("raft/store", None), ("raft/store", Some("key-of-device confirmed\n"))] {
+        for (file, note) in [("node-key.sealed", None), ("raft/store", None), ("raft/store", Some(SEALING))] {
             let dir = tempfile::tempdir().unwrap();
             with_records(dir.path());
             std::fs::write(dir.path().join(file), b"sealed").unwrap();
@@ -228,9 +262,10 @@ mod tests {
     #[test]
     fn refuses_a_note_that_no_node_wrote() {
         let dir = tempfile::tempdir().unwrap();
-        for text in ["", "key-in-memory", "key-in-memory sure", "confirmed key-in-memory", "key-in-memory confirmed confirmed"] {
+        for text in ["", "key-in-memory", "layout 2", "layout 3 key-in-memory"] {
             std::fs::write(dir.path().join(FILE), text).unwrap();
-            assert!(BootRecord::read(dir.path(), true).is_err(), "{text:?}");
+            let refused = BootRecord::read(dir.path(), true).unwrap_err().to_string();
+            assert!(refused.contains("not written by a node"), "{text:?}: {refused}");
         }
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! Owns: opening the device, what is sealed to it, making certificates. Never: exports a key. Source: threshold.md §6.
 
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -21,14 +21,43 @@ const PURPOSE_SHARES: &[u8] = b"DKMS-V1-SHARES";
 /// Purpose of the platform key that records are authenticated with.
 const PURPOSE_RECORDS: &[u8] = b"DKMS-V1-RECORDS";
 pub(crate) const NODE_KEY_FILE: &str = "node-key.sealed";
+/// Takes the place of the sealed key where nothing can be sealed, and holds the public key. Without it, nodes that have all lost their
+/// memory would form a new cluster with new roots, instead of waiting for a recovery.
+const USED_KEY_FILE: &str = "node-key.used";
 
 pub(crate) struct Identity {
     device: Arc<dyn Device>,
     pub(crate) node_key: Arc<NodeKey>,
+    pub(crate) key_file: Arc<KeyFile>,
     /// Seals shares; `None` where the platform has no key bound to its measurement.
     pub(crate) sealing: Option<Arc<SealingKey>>,
     /// Authenticates records.
     pub(crate) record_key: Option<Arc<RecordKey>>,
+}
+
+/// The file that shows that a node has taken part. It is written just before the first use of the node key.
+pub(crate) struct KeyFile {
+    path: PathBuf,
+    /// The content, until it is written.
+    unwritten: Mutex<Option<Vec<u8>>>,
+    /// Whether this folder had no such file at the start of the process.
+    is_first: bool,
+}
+
+impl KeyFile {
+    /// Whether neither this process nor an earlier one in its folder has used a key.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.is_first && self.unwritten.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+    }
+
+    pub(crate) fn write(&self) -> anyhow::Result<()> {
+        let mut unwritten = self.unwritten.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(bytes) = &*unwritten {
+            crate::adapters::files::write_durably(&self.path, bytes)?;
+        }
+        *unwritten = None;
+        Ok(())
+    }
 }
 
 /// The node key as the signer of HELLO messages.
@@ -65,11 +94,12 @@ impl Identity {
         let records = device.platform_key(PURPOSE_RECORDS).map_err(|error| anyhow::anyhow!("device: {error}"))?;
         std::fs::create_dir_all(data_dir).with_context(|| format!("cannot create {}", data_dir.display()))?;
         crate::start::folder_owner::claim(data_dir, cluster_id, seat)?;
-        let node_key = Arc::new(node_key(data_dir, cluster_id, seat, sealing.as_deref())?);
+        let (node_key, key_file) = node_key(data_dir, cluster_id, seat, sealing.as_deref())?;
+        let (node_key, key_file) = (Arc::new(node_key), Arc::new(key_file));
         if device.is_software() {
             tracing::warn!("this node's evidence comes from a SOFTWARE TEE: it protects nothing");
         }
-        Ok(Self { device, node_key, sealing, record_key: records.map(|key| Arc::new(RecordKey::new(key))) })
+        Ok(Self { device, node_key, key_file, sealing, record_key: records.map(|key| Arc::new(RecordKey::new(key))) })
     }
 
     pub(crate) fn evidence(&self) -> Arc<dyn Evidence> {
@@ -83,15 +113,20 @@ impl Identity {
 }
 
 /// The node key: sealed in a file where the platform can seal, else made at each start.
-fn node_key(data_dir: &Path, cluster_id: &ClusterId, seat: Seat, sealing: Option<&SealingKey>) -> anyhow::Result<NodeKey> {
+fn node_key(data_dir: &Path, cluster_id: &ClusterId, seat: Seat, sealing: Option<&SealingKey>) -> anyhow::Result<(NodeKey, KeyFile)> {
+    let key_file = |path: PathBuf, unwritten| KeyFile { is_first: !path.exists(), path, unwritten: Mutex::new(unwritten) };
     let path = data_dir.join(NODE_KEY_FILE);
     // Its index is not known before admission; the file is named by the seat, which never changes here.
     let name = ShareName::node_key(*cluster_id, NodeIndex(seat.0));
-    let Some(sealing) = sealing else { return Ok(NodeKey::new(fresh()?)) };
+    let Some(sealing) = sealing else {
+        let key = NodeKey::new(fresh()?);
+        let note = format!("{}\n", hex::encode(key.public())).into_bytes();
+        return Ok((key, key_file(data_dir.join(USED_KEY_FILE), Some(note))));
+    };
     if path.exists() {
         let file = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
         match open(sealing, &name, &file) {
-            Ok(seed) => return Ok(NodeKey::new(seed)),
+            Ok(seed) => return Ok((NodeKey::new(seed), key_file(path, None))),
             Err(error) => bail!(
                 "{}: {error}. This folder was written by other code or on another machine; start it there, or move it away to join with a new key and \
                  without a share (--accept-share-loss)",
@@ -102,8 +137,8 @@ fn node_key(data_dir: &Path, cluster_id: &ClusterId, seat: Seat, sealing: Option
     let key = NodeKey::new(fresh()?);
     let mut nonce = [0u8; 24];
     getrandom::fill(&mut nonce).context("randomness")?;
-    crate::adapters::files::write_durably(&path, &seal(sealing, &name, key.seed(), nonce))?;
-    Ok(key)
+    let sealed = seal(sealing, &name, key.seed(), nonce).to_vec();
+    Ok((key, key_file(path, Some(sealed))))
 }
 
 fn fresh() -> anyhow::Result<Secret<32>> {

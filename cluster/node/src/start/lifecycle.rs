@@ -63,6 +63,7 @@ enum Ended {
 /// The node cannot start, or it stopped by itself ([`FatalError`]).
 pub(crate) async fn run(config: Config, socket: NativeSocket, metrics: Metrics, runtime: Handle) -> anyhow::Result<()> {
     let shutdown = Shutdown::on_signals().context("signals")?;
+    boot_record::read_layout(&config.data_dir)?;
     let Some(config) = forming::seated(config, &shutdown).await? else { return Ok(()) };
     let definition = definition(&config)?;
     let identity = {
@@ -147,14 +148,16 @@ async fn live(
             let trust = trust.clone();
             Arc::new(move |seat, identity| {
                 seat.map_or(Ok(()), |seat| trust.of_seat(seat, identity))
-                    .and_then(|()| trust.not_revoked(identity))
+                    .and_then(|()| trust.not_cut_off(identity))
                     .map_err(|refusal| refusal.to_string())
             })
         });
     let peers = PeerNodes::new(config.seat, dialer, &trust.known.get(), runtime.clone());
 
-    let (store, audit, disk) = store::open(config, identity.record_key.clone(), last_store).await?;
-    let unconfirmed = disk.begin(boot_record::is_confirmed(&store)?)?;
+    let node_key = identity.node_key.public();
+    let (store, audit, disk) = store::open(config, identity.record_key.clone(), node_key, last_store).await?;
+    let records = boot_record::Records { disk, store: Arc::downgrade(&store), node_key, key_file: Arc::clone(&identity.key_file) };
+    let phase = records.begin()?;
     let data_dir = config.data_dir.clone();
     let parts = Parts {
         definition: Arc::clone(definition),
@@ -163,7 +166,7 @@ async fn live(
         raft: config.raft,
         newest_format: Format::NEWEST,
         checkpoint_every_entries: config.checkpoint_every_entries,
-        has_records: unconfirmed.is_none(),
+        phase,
         known: Arc::clone(&trust.known),
         seals: identity.sealing.is_some(),
         accept_share_loss: config.accept_share_loss,
@@ -172,6 +175,7 @@ async fn live(
         // Without a sealing key, a restart cannot replay the Raft log.
         sink: Box::new(if identity.record_key.is_some() { audit.deferring() } else { audit.clone() }),
         files: Arc::new(DataFolder(config.data_dir.clone())),
+        records: Arc::new(records),
         transport: peers.raft.clone(),
         network: Arc::clone(&peers) as _,
         evidence: Arc::clone(&evidence),
@@ -205,7 +209,7 @@ async fn live(
     let admin_server = PlainServer::bind(config.admin_listen, PlainLimits::default()).await.context("admin listener")?;
     info!(listen = %config.listen, admin_listen = %config.admin_listen, "listening");
     let serving = runtime.spawn(server.run(stop.clone()));
-    let dstack_listener = dstack::listeners::start_configured(&services, config, unconfirmed, &runtime, &stop).await?;
+    let dstack_listener = dstack::listeners::start_configured(&services, config, phase, &runtime, &stop).await?;
     let admin_stop = tokio_util::sync::CancellationToken::new();
     let admin_serving = runtime.spawn(admin_server.run(api::admin::router(Arc::clone(&services), metrics), admin_stop.clone()));
 
@@ -238,7 +242,7 @@ async fn live(
         let (member, permit) = (Arc::clone(&member), dstack_listener.permit.clone());
         async move {
             permit.given().await;
-            if let Err(error) = joining::join(&member, unconfirmed, || disk.note_confirmed(&store)).await {
+            if let Err(error) = joining::join(&member).await {
                 // The node ends on it; at shutdown nobody listens.
                 let _ = joined_is.send(error);
             }

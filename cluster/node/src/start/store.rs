@@ -27,18 +27,19 @@ pub(super) struct LastStore {
 
 impl LastStore {
     /// Opens it again. `None` if the disk lacks something that was written, or holds records that nobody confirmed.
-    fn reopen(&mut self, config: &StoreConfig, disk: &BootRecord) -> anyhow::Result<Option<Arc<LogStore>>> {
+    fn reopen(&mut self, config: &StoreConfig, node_key: &[u8; 32]) -> anyhow::Result<Option<Arc<LogStore>>> {
         if let Some(store) = self.open.take() {
             self.sequence = store.sequence();
         }
         config.check_room().context("store")?;
         let store = LogStore::open(config, &self.key).context("store")?;
-        if store.sequence() < self.sequence || !boot_record::is_confirmed(&store)? {
+        let marker = boot_record::read_marker(&store, node_key)?;
+        if store.sequence() < self.sequence || marker.is_none() {
             return Ok(None);
         }
         let store = self.open.insert(Arc::new(store));
         // This uses up the sequence number of a write that failed, of which the host may have a copy.
-        disk.note_confirmed(store)?;
+        boot_record::write_marker(store, node_key, marker)?;
         Ok(Some(Arc::clone(store)))
     }
 }
@@ -46,12 +47,13 @@ impl LastStore {
 pub(super) async fn open(
     config: &Config,
     key: Option<Arc<RecordKey>>,
+    node_key: [u8; 32],
     last: &mut Option<LastStore>,
 ) -> anyhow::Result<(Arc<LogStore>, AuditLog, BootRecord)> {
     let (dir, engine, mut taken) = (config.data_dir.clone(), config.engine, last.take());
     let segment_bytes = config.audit_segment_bytes;
     let opening = tokio::task::spawn_blocking(move || {
-        let opened = open_store(&dir, engine, key, &mut taken).and_then(|(store, disk)| {
+        let opened = open_store(&dir, engine, key, &node_key, &mut taken).and_then(|(store, disk)| {
             // Unkeyed checksums: `dstack audit verify` reads these files on any machine.
             Ok((store, AuditLog::with_segment_size(dir.join("audit"), None, segment_bytes).context("audit log")?, disk))
         });
@@ -66,12 +68,13 @@ fn open_store(
     dir: &Path,
     engine: EngineKind,
     key: Option<Arc<RecordKey>>,
+    node_key: &[u8; 32],
     last: &mut Option<LastStore>,
 ) -> anyhow::Result<(Arc<LogStore>, BootRecord)> {
     let keyless = key.is_none();
-    let (disk, config) = (BootRecord::read(dir, keyless)?, StoreConfig::new(engine, dir.join("raft")));
+    let (disk, config) = (BootRecord::read(dir, keyless)?.after_own_log(last.is_some()), StoreConfig::new(engine, dir.join("raft")));
     if let Some(last) = last
-        && let Some(store) = last.reopen(&config, &disk)?
+        && let Some(store) = last.reopen(&config, node_key)?
     {
         return Ok((store, disk));
     }
@@ -84,12 +87,21 @@ fn open_store(
     config.check_room().context("store")?;
     let mut store = LogStore::open(&config, &key).context("store")?;
     // Records that no peer confirmed may be forged.
-    let doubtful = !store.is_blank().context("store")? && !boot_record::is_confirmed(&store)?;
-    if doubtful || disk.left_unconfirmed() {
+    let has_marker = boot_record::read_marker(&store, node_key)?.is_some();
+    if has_marker && disk.left_unconfirmed() {
+        // The last run ended between the two writes.
+        disk.note_confirmed(true)?;
+    }
+    if !has_marker && (!store.is_blank().context("store")? || disk.left_unconfirmed()) {
         drop(store);
         let aside = set_aside(dir)?;
         info!(path = ?aside, "the last run ended before the other nodes confirmed what it received: set aside");
         store = LogStore::open(&config, &key).context("store")?;
+        // The host could show the old files again, whose marker a later start would take for that of whatever this run receives.
+        anyhow::ensure!(
+            store.is_blank().context("store")?,
+            "expected an empty store after its files were set aside, got records; check the disk"
+        );
     }
     let store = Arc::new(store);
     *last = keyless.then(|| LastStore { key, open: Some(Arc::clone(&store)), sequence: 0 });
@@ -142,9 +154,11 @@ mod tests {
     fn a_node_that_cannot_seal_resumes_its_own_store_but_no_older_copy() {
         let (dir, mut last) = (tempfile::tempdir().unwrap(), None);
         let (raft, copy) = (dir.path().join("raft"), dir.path().join("copy"));
-        let mut start = || open_store(dir.path(), EngineKind::Redb, None, &mut last).unwrap();
+        let mut start = || open_store(dir.path(), EngineKind::Redb, None, &[1; 32], &mut last).unwrap();
         let (store, disk) = start();
-        disk.note_confirmed(&store).unwrap();
+        disk.begin(None).unwrap();
+        disk.note_confirmed(true).unwrap();
+        boot_record::write_marker(&store, &[1; 32], Some(dstack_ledger::start::Marker::Member)).unwrap();
         store.save_vote(b"first").unwrap();
         assert!(std::process::Command::new("cp").arg("-r").args([&raft, &copy]).status().unwrap().success());
         store.save_vote(b"second").unwrap();
@@ -155,7 +169,7 @@ mod tests {
         last_store.sequence = last_store.open.take().unwrap().sequence();
         std::fs::remove_dir_all(&raft).unwrap();
         std::fs::rename(&copy, &raft).unwrap();
-        let (store, _) = open_store(dir.path(), EngineKind::Redb, None, &mut last).unwrap();
-        assert!(store.is_blank().unwrap() && !boot_record::is_confirmed(&store).unwrap());
+        let (store, _) = open_store(dir.path(), EngineKind::Redb, None, &[1; 32], &mut last).unwrap();
+        assert!(store.is_blank().unwrap() && boot_record::read_marker(&store, &[1; 32]).unwrap().is_none());
     }
 }

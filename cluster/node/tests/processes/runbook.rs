@@ -20,6 +20,7 @@ case "$1 $2" in
     "custodian keygen") exec "$DSTACK" "$@" --recipient "$RECIPIENT";;
     "custodian prove") exec "$DSTACK" "$@" --identity "$IDENTITY";;
     "custodian deal") exec "$DSTACK" "$@" --identity "$IDENTITY" --yes;;
+    "policy submit") exec "$DSTACK" "$@";;
     policy* | "cluster refresh" | "cluster replace" | "recover plan" | "recover approve") exec "$DSTACK" "$@" --yes;;
     *) exec "$DSTACK" "$@";;
 esac

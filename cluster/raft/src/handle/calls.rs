@@ -6,13 +6,13 @@ use dstack_protocol::Seat;
 use tokio::time::Instant;
 
 use super::{RaftHandle, elapsed_ms, wire_ms};
-use crate::transport::{RpcKind, TransportError};
+use crate::transport::{Reply, RpcKind, TransportError};
 
 /// Time that a replaced leader still has to answer. One that handed over learns the outcome from its successor within a round trip or two.
 const REPLACED_PATIENCE: Duration = Duration::from_millis(500);
 
 impl RaftHandle {
-    pub(super) async fn call(&self, to: Seat, kind: RpcKind, body: Vec<u8>, patience: Duration) -> Result<Vec<u8>, TransportError> {
+    pub(super) async fn call(&self, to: Seat, kind: RpcKind, body: Vec<u8>, patience: Duration) -> Result<Reply, TransportError> {
         let answer = tokio::time::timeout(patience, self.shared.transport.call(to, kind, body, patience)).await;
         answer.unwrap_or(Err(TransportError::Timeout { to: to.0, timeout_ms: u64::from(wire_ms(patience)) }))
     }
@@ -29,7 +29,7 @@ impl RaftHandle {
         };
         tokio::select! {
             biased;
-            answer = self.call(to, kind, body, patience) => answer,
+            answer = self.call(to, kind, body, patience) => answer.map(|reply| reply.body),
             Some(()) = replaced => Err(TransportError::Timeout { to: to.0, timeout_ms: elapsed_ms(started) }),
         }
     }

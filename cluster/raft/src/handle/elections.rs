@@ -10,8 +10,12 @@ use std::{
     time::Duration,
 };
 
+use dstack_ledger::start::Phase;
 use openraft::{async_runtime::watch::WatchReceiver as _, raft::TransferLeaderRequest};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 use tracing::info;
 
 use super::{RaftHandle, Shared};
@@ -31,7 +35,7 @@ const RIGHT_OF_WAY: Duration = Duration::from_millis(150);
 impl RaftHandle {
     /// Allows or forbids this node to stand for election.
     pub(super) fn may_stand(&self, stands: bool) {
-        let stands = stands && !self.shared.is_retired.load(Ordering::SeqCst);
+        let stands = stands && self.phase().votes() && !self.shared.is_retired.load(Ordering::SeqCst);
         self.shared.stands.store(stands, Ordering::SeqCst);
         self.raft().runtime_config().elect(stands);
     }
@@ -40,6 +44,16 @@ impl RaftHandle {
     pub fn stand_no_more(&self) {
         self.shared.is_retired.store(true, Ordering::SeqCst);
         self.may_stand(false);
+    }
+
+    /// Ends this node's campaigns whenever its phase takes its vote away.
+    pub(super) async fn watch_vote(shared: Weak<Shared>, mut phase: watch::Receiver<Phase>) {
+        while phase.changed().await.is_ok() {
+            let Some(this) = shared.upgrade().map(|shared| Self { shared }) else { return };
+            if !this.phase().votes() {
+                this.may_stand(false);
+            }
+        }
     }
 
     fn vote(&self) -> Vote {

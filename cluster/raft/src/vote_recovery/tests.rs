@@ -3,7 +3,15 @@
 use super::*;
 
 fn at(record_state: RecordState, highest_term: u64, last_index: Option<u64>) -> Position {
-    Position { record_state, highest_term, last_index, followed: (highest_term, 1), last_leader: (1, 1), voters: Vec::new() }
+    Position {
+        record_state,
+        highest_term,
+        last_index,
+        followed: (highest_term, 1),
+        last_leader: (1, 1),
+        voters: Vec::new(),
+        committed_index: None,
+    }
 }
 
 fn allowed(terms_to: u64, until_index: u64) -> Option<Abstention> {
@@ -13,11 +21,12 @@ fn allowed(terms_to: u64, until_index: u64) -> Option<Abstention> {
 /// The poll of seat 1, with reports of the seats from 2 on.
 fn poll(voters: u16, answers: &[&Position]) -> Poll {
     let reports = (2..).map(Seat).zip(answers.iter().copied().cloned()).collect();
-    Poll { seat: Seat(1), own: None, electorate: Electorate::fixed((1..=voters).map(Seat)), reports }
+    Poll { seat: Seat(1), own: None, electorate: Electorate::fixed((1..=voters).map(Seat)), reports, strangers: BTreeSet::new() }
 }
 
 fn check(first_run: bool, voters: u16, answers: &[&Position]) -> Option<Abstention> {
-    poll(voters, answers).conclude(first_run).map(|confirmation| confirmation.abstention)
+    let poll = poll(voters, answers);
+    poll.conclude_blank().filter(|_| first_run).or_else(|| poll.conclude()).map(|confirmation| confirmation.abstention)
 }
 
 fn floor_index(poll: &Poll, has_consent: bool, doubted: usize) -> Option<u64> {
@@ -48,7 +57,7 @@ fn reports_of_unconfirmed_nodes_do_not_count() {
 #[test]
 fn a_cluster_forms_when_enough_nodes_never_took_part() {
     let (new, begun) = (&at(RecordState::FirstRun, 0, None), &at(RecordState::Confirmed, 1, Some(0)));
-    assert!(poll(3, &[new, new]).conclude(true).unwrap().forming);
+    assert!(poll(3, &[new, new]).conclude_blank().is_some());
     assert_eq!(check(true, 3, &[new]), None, "that nobody has a log would be one node's word");
     assert_eq!(check(true, 3, &[begun, new]), allowed(1, 0), "one that was quicker stands already");
     assert_eq!(check(true, 5, &[new, new]), None);
@@ -91,6 +100,16 @@ fn with_the_consent_of_operators_a_majority_with_records_suffices() {
 }
 
 #[test]
+fn the_report_of_an_unknown_key_counts_as_an_empty_disk_but_its_log_is_respected() {
+    let (short, long) = (&at(RecordState::Confirmed, 4, Some(40)), &at(RecordState::Confirmed, 4, Some(90)));
+    let with_strangers = |seats: &[u16]| Poll { strangers: seats.iter().copied().map(Seat).collect(), ..poll(3, &[short, long]) };
+    assert_eq!(with_strangers(&[3]).conclude(), None);
+    assert_eq!(floor_index(&with_strangers(&[3]), false, 0), Some(90));
+    assert_eq!(floor_index(&with_strangers(&[2, 3]), false, 0), None);
+    assert_eq!(floor_index(&with_strangers(&[2, 3]), true, 0), Some(90));
+}
+
+#[test]
 fn a_doubted_log_is_left_out_only_if_the_others_suffice() {
     let (honest, liar) = (&at(RecordState::Restarted, 4, Some(90)), &at(RecordState::Restarted, 4, Some(9000)));
     assert_eq!(floor_index(&poll(5, &[honest, honest, honest, liar]), false, 0), Some(9000));
@@ -108,7 +127,7 @@ fn the_reports_must_suffice_for_each_set_of_the_newest_configuration() {
     let concludes = |report: &Position, count: usize| {
         let mut poll = poll(3, &vec![report; count]);
         poll.electorate.is_fixed = false;
-        poll.conclude(false).is_some()
+        poll.conclude().is_some()
     };
     assert!(concludes(&among(&[&[1, 2, 3]]), 2));
     assert!(!concludes(&among(&[&[1, 2, 3, 4, 5]]), 2));

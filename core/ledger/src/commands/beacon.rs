@@ -28,13 +28,16 @@ pub(crate) const NO_LEAP: BucketRow = BucketRow { tokens_milli: 86_400_000, refi
 
 /// Checks the clock readings and advances log time.
 pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, body: &BeaconBody) -> Result<(), RefusalCode> {
-    let voters = view::signers(state).ok_or(RefusalCode::OutOfOrder)?;
+    if view::signers(state).is_none() {
+        return Err(RefusalCode::OutOfOrder);
+    }
     if body.cluster_id != *cluster_id {
         return Err(RefusalCode::WrongCluster);
     }
     let (prev_pos, prev) = view::latest_beacon(state).map_or((0, cluster_id.0), |(pos, row)| (pos, row.value));
+    let clocks = view::timekeepers(state);
     for reading in &body.readings {
-        let key = voters.keys.get(&reading.index).ok_or(RefusalCode::BadReading)?;
+        let key = clocks.get(&reading.index).ok_or(RefusalCode::BadReading)?;
         let current = reading.prev_beacon_pos == prev_pos && reading.prev_beacon == prev;
         if !current || !verifies(key, &reading.signed_bytes(cluster_id), &reading.sig) {
             return Err(RefusalCode::BadReading);

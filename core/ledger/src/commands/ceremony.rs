@@ -80,6 +80,18 @@ pub fn may_receive(state: &State, attempt: &AttemptRow) -> bool {
     *t == seating::threshold(state) && seating::are_keepers(state, holders)
 }
 
+/// The dealers whose challenges the Joins of `attempt` still wait for. Custodians neither join nor challenge.
+pub fn challengers(state: &State, attempt: &AttemptRow) -> impl Iterator<Item = NodeIndex> {
+    let has_challenges = matches!(attempt.open.what, CeremonyKind::Dkg | CeremonyKind::Reshare);
+    attempt.open.dealers.iter().copied().filter(move |dealer| has_challenges && !state.challenges.contains_key(dealer))
+}
+
+/// The participants that `attempt` waits for. A holder cannot join before the dealers have challenged it, so it is not blamed for that.
+pub fn awaited(state: &State, attempt: &AttemptRow) -> BTreeSet<NodeIndex> {
+    let challengers: BTreeSet<NodeIndex> = challengers(state, attempt).collect();
+    if challengers.is_empty() || !attempt.joins.is_empty() { attempt.awaited.clone() } else { challengers }
+}
+
 /// Whether the active sharing has a holder that should be none, another threshold than it should, or a generation that is to be destroyed.
 pub(crate) fn is_outdated(state: &State) -> bool {
     epochs::active(state).is_some_and(|row| row.t != seating::threshold(state) || !seating::are_keepers(state, row.vks.keys()))
@@ -164,6 +176,7 @@ pub(crate) fn open(state: &mut State, cluster_id: &ClusterId, open: &Open) -> Re
         return Err(RefusalCode::OutOfOrder);
     }
     (state.attempts, state.attempt) = (open.attempt, Some(attempt));
+    state.challenges.clear();
     Ok(())
 }
 
@@ -192,12 +205,25 @@ fn message_of_attempt(
     attempt: &mut AttemptRow,
     message: &Message,
 ) -> Result<(), RefusalCode> {
-    let parties = if message.kind == MessageKind::Deal { &attempt.open.dealers } else { &attempt.open.holders };
+    let is_of_dealer = matches!(message.kind, MessageKind::Challenge | MessageKind::Deal);
+    let parties = if is_of_dealer { &attempt.open.dealers } else { &attempt.open.holders };
     if !parties.contains(&message.index) {
         return Err(RefusalCode::NotAHolder);
     }
     check_signature(state, cluster_id, attempt, message)?;
     match message.kind {
+        MessageKind::Challenge => {
+            if message.inst != attempt.open.join_id(cluster_id) {
+                return Err(RefusalCode::UnknownInstance);
+            }
+            // Every Join must cover the same challenges, so none may come after the first Join.
+            if !attempt.joins.is_empty() || !challengers(state, attempt).any(|dealer| dealer == message.index) {
+                return Err(RefusalCode::Duplicate);
+            }
+            let challenge = message.body.as_slice().try_into().map_err(|_| RefusalCode::Malformed)?;
+            state.challenges.insert(message.index, challenge);
+            Ok(())
+        }
         MessageKind::Join => {
             check_join(state, cluster_id, attempt, message)?;
             attempt.joins.insert(message.index, message.clone());

@@ -40,6 +40,14 @@ fn put(state: &mut State, EnvKeyId { generation, app_id, app_epoch }: EnvKeyId, 
     later.insert((name, app_epoch), row);
 }
 
+/// Whether the row of `id` would be older than all that are kept. Its key may have been published, and whoever computed it again would
+/// learn a secret that files of that epoch are encrypted to.
+fn is_dropped(state: &State, EnvKeyId { generation, app_id, app_epoch }: EnvKeyId) -> bool {
+    let name = (generation, app_id);
+    let later = state.rotation.env_keys.range((name, app_epoch)..=(name, u32::MAX)).filter(|((_, epoch), _)| *epoch != app_epoch);
+    app_epoch > 0 && later.count() >= APP_EPOCHS_KEPT_MAX
+}
+
 /// Checks that an attempt may begin now, and determines the node that it would name.
 ///
 /// # Errors
@@ -47,7 +55,7 @@ fn put(state: &mut State, EnvKeyId { generation, app_id, app_epoch }: EnvKeyId, 
 pub fn check(state: &State, cluster_id: &ClusterId, attempt: &EnvAttempt) -> Result<NodeIndex, RefusalCode> {
     let EnvAttempt { app_id, generation, app_epoch, attempt: number, operator } = *attempt;
     allowed(state, generation, &app_id)?;
-    if app_epoch > state.app_epoch_of(&app_id) {
+    if app_epoch > state.app_epoch_of(&app_id) || is_dropped(state, attempt.key_id()) {
         return Err(RefusalCode::AuthorityEpoch);
     }
     let root = state.roots.get(&(generation, RootTag::Prf)).ok_or(RefusalCode::RootMissing)?;

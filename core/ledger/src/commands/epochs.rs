@@ -13,7 +13,7 @@ use dstack_protocol::limits::{EPOCHS_KEPT_MAX, LOSS_REPORT_EVERY_MS};
 use dstack_protocol::state::{AttemptRow, Resharing, RootRow, State};
 use dstack_protocol::{ClusterId, Epoch, NodeIndex, RefusalCode, Seat, Wire as _};
 
-use super::generations;
+use super::{generations, old_shares};
 use crate::runs::Roots;
 use crate::seating;
 use crate::view::{self, verifies};
@@ -118,6 +118,7 @@ pub(crate) fn await_recovery(state: &mut State, package: u32) {
 /// Puts the sharings of a complete attempt in force.
 pub(crate) fn switch(state: &mut State, attempt: AttemptRow, rows: Roots) {
     if attempt.open.new_epoch != state.epoch {
+        old_shares::end_epoch(state);
         let seated: BTreeSet<NodeIndex> = state.seats.values().map(|row| row.index).collect();
         let Resharing { switched_at, live, unerased, lost, convicted, failures, recovering, .. } = &mut state.resharing;
         (*switched_at, *recovering) = (state.log_time, None);
@@ -136,6 +137,7 @@ pub(crate) fn switch(state: &mut State, attempt: AttemptRow, rows: Roots) {
     state.epoch = attempt.open.new_epoch;
     state.roots.extend(rows);
     state.ceremonies.insert(attempt.open.attempt, attempt);
+    old_shares::prune(state);
 }
 
 /// Verifies the signature of a node in force.
@@ -159,9 +161,16 @@ pub(crate) fn live(state: &mut State, cluster_id: &ClusterId, message: &Message)
     Ok(())
 }
 
-/// Whether `Finalized` is valid. One of the signers may lie, so `t` signatures are not enough.
+/// Whether the old shares may be erased once `live` holders have reported a new one. One of them may lie or lose its disk, so `t` reports
+/// are not enough.
+#[must_use]
+pub fn is_safe_to_erase(live: usize, t: u16) -> bool {
+    live > usize::from(t)
+}
+
+/// Whether `Finalized` is valid.
 pub(crate) fn may_finalize(state: &State) -> bool {
-    kept(state) > 1 && active(state).is_some_and(|row| state.resharing.live.len() > usize::from(row.t))
+    kept(state) > 1 && active(state).is_some_and(|row| is_safe_to_erase(state.resharing.live.len(), row.t))
 }
 
 pub(crate) fn finalize(state: &mut State) -> Result<(), RefusalCode> {
@@ -180,6 +189,7 @@ pub(crate) fn erased(state: &mut State, cluster_id: &ClusterId, message: &Messag
     }
     check_author(state, cluster_id, message)?;
     state.resharing.unerased.remove(&message.index);
+    old_shares::erased(state, message.index, epoch);
     Ok(())
 }
 

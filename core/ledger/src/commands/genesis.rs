@@ -15,7 +15,7 @@ use crate::definition::ClusterDefinition;
 /// The state before its first leaf. `entry`: the Raft entry that holds the command.
 pub(crate) fn state(definition: &ClusterDefinition, entry: EntryRow) -> State {
     let document = definition.genesis();
-    State {
+    let mut state = State {
         format: Format::FIRST,
         builds: BTreeMap::new(),
         genesis: document.clone(),
@@ -58,5 +58,10 @@ pub(crate) fn state(definition: &ClusterDefinition, entry: EntryRow) -> State {
         rotation: Rotation::default(),
         app_bytes: 0,
         chain_view: None,
-    }
+        forgotten: BTreeMap::new(),
+        challenges: BTreeMap::new(),
+        old_shares: BTreeMap::new(),
+    };
+    state.upgrade(Format::FOUNDING);
+    state
 }

@@ -9,26 +9,48 @@ use dstack_policy::{governance as quorum, node_revocation, roster};
 use dstack_protocol::ceremony::Admitted;
 use dstack_protocol::generation::Move;
 use dstack_protocol::governance::{Action, ActionKind, Entry, Object, policy_hash};
+use dstack_protocol::removal::RemovalProof;
 use dstack_protocol::roster::Roster;
 use dstack_protocol::state::{AppRow, Blob, State};
 use dstack_protocol::upgrade::Format;
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Wire as _};
 
-use super::{admission, adoption, generations, signature};
+use super::{admission, adoption, generations, removal, signature};
 use crate::{effect::Effect, seating, view};
 
 pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, entry: &Entry, effects: &mut Vec<Effect>) -> Result<(), RefusalCode> {
+    apply_with(state, cluster_id, entry, None, effects)
+}
+
+/// As [`apply`], for an entry that may come with the proof that the cluster can go on without the nodes that it revokes.
+pub(crate) fn apply_with(
+    state: &mut State,
+    cluster_id: &ClusterId,
+    entry: &Entry,
+    proof: Option<&RemovalProof>,
+    effects: &mut Vec<Effect>,
+) -> Result<(), RefusalCode> {
     // In format 1, the general checks refuse the actions on generations, each with the code that an older build gives it.
     if let Err(refusal) = check_proposal(state, entry)
         && refusal.code != RefusalCode::BuildsMixed
     {
         return Err(refusal.code);
     }
-    let clocks = view::clock_keys(state);
-    let context = view::governance(state, cluster_id, &clocks, entry);
+    let clocks = view::timekeepers(state);
+    let mut context = view::governance(state, cluster_id, &clocks, entry);
+    if let Some(proof) = proof {
+        removal::check(state, cluster_id, entry, proof)?;
+        context.stops = false;
+    }
     match quorum::apply(&mut state.governance, entry, context)? {
         quorum::Effect::Pending { action_id, ready: true } => effects.push(Effect::TimelockStarted(action_id)),
         quorum::Effect::Pending { ready: false, .. } => {}
+        quorum::Effect::Forgotten(proof) => {
+            if let Object::App(app_id) = proof.action.object {
+                signature::forget(state, &app_id);
+                state.forgotten.insert(app_id, *proof);
+            }
+        }
         quorum::Effect::Applied(action) => {
             match (action.kind, &action.object) {
                 (ActionKind::SetAppPolicy, Object::App(app_id)) => {
@@ -37,7 +59,6 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, entry: &Entry, ef
                     // Registration by the operators replaces an adoption.
                     state.apps.insert(*app_id, AppRow { policy_hash, adopted: None });
                 }
-                (ActionKind::ForgetAppKeys, Object::App(app_id)) => signature::forget(state, app_id),
                 (ActionKind::SetDelegation, Object::Delegation) => adoption::delegate(state, &action.body),
                 (ActionKind::SetRoster, _) => {
                     (state.seating.roster, state.seating.grants) = seating::follow_rosters(state);

@@ -15,6 +15,8 @@ pub mod generations;
 pub(crate) mod genesis;
 pub mod governance;
 pub mod intents;
+pub mod old_shares;
+pub mod removal;
 pub mod retirement;
 pub mod signature;
 pub mod upgrade;

@@ -224,7 +224,7 @@ pub fn may_renew(state: &State, object: &SignObject) -> Result<(), RefusalCode> 
 
 /// Checks that a node may report this app key from a release that it combined: the app has no key yet, or one that only a single other node
 /// reported.
-fn may_state(state: &State, object: &SignObject, author: NodeIndex) -> Result<(), RefusalCode> {
+pub fn may_state(state: &State, object: &SignObject, author: NodeIndex) -> Result<(), RefusalCode> {
     let Some(row) = state.signatures.get(&object.key()) else { return Ok(()) };
     let Some(signed) = row.signed.as_ref().filter(|signed| signed.ask.object != *object) else { return Ok(()) };
     let contradicts = |seat| row.stated.len() < STATEMENTS && !row.stated.contains(&seat);

@@ -145,7 +145,7 @@ fn k1_a_snapshot_takes_nothing_back_that_this_node_applied() {
         .is_err(),
         "the revocation is gone"
     );
-    assert!(installed(&w, without).is_err_and(|why| why.contains("decision")), "the revocation is gone, its version is not");
+    assert!(installed(&w, without).is_err_and(|why| why.contains("no later action")), "the revocation is gone, its version is not");
     assert!(installed(&w, |s| drop(s.governance.proofs.remove(&Object::App(APP)))).is_err());
     let older = w.machine.restored(&before.to_bytes()).map(drop);
     assert!(older.is_err_and(|why| why.contains("older")), "a state from before it");

@@ -1,7 +1,6 @@
 //! Tests of the chain's settings and views.
 
 use dstack_protocol::chain::{Block, ChainSettings, Grant, SignedView, View};
-use dstack_protocol::upgrade::Format;
 
 use super::*;
 
@@ -14,11 +13,6 @@ fn settings() -> Vec<u8> {
 
 fn with_a_chain() -> World {
     let mut w = World::formed(Rate::DEFAULT);
-    for format in [Format::GENERATIONS, Format::COMPACT_INTENTS] {
-        assert_eq!(w.govern(ActionKind::SetChain, Object::Chain, 0, settings(), 0).map(drop), Some(()), "older builds cannot decode it");
-        w.install(&[1, 2, 3], format);
-        assert_eq!(w.code(&Command::Upgrade(format)), None);
-    }
     assert_eq!(w.govern(ActionKind::SetChain, Object::Chain, 0, settings(), 0), None);
     w
 }

@@ -35,8 +35,8 @@ impl World {
 
 #[test]
 fn older_formats_hash_the_whole_encoding() {
-    let mut w = World::formed(Rate::DEFAULT);
-    assert_eq!(w.checkpoint_root(), sha256(&[&w.machine.snapshot()]));
+    let state = State { format: Format::FIRST, ..World::formed(Rate::DEFAULT).state().clone() };
+    assert_eq!(state.root(), sha256(&[&state.to_bytes()]));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use dstack_protocol::governance::Mono;
 
 use super::*;
-use crate::commands::{admission::next_incarnation, intents::above_rate};
+use crate::commands::{admission::next_incarnation, intents::above_rate, removal::Removal};
 
 /// A node that shares neither platform nor measurement with the others.
 fn third() -> AllowedNode {
@@ -53,7 +53,11 @@ fn revocable() -> Vec<Object> {
 
 impl World {
     fn revoke(&mut self, object: &Object, approvals: usize) -> Option<RefusalCode> {
-        self.propose(self.action(ActionKind::Revoke, object.clone(), vec![]), approvals)
+        // Every node runs, and signs.
+        let entry = self.entry(ActionKind::Revoke, object.clone(), approvals);
+        let proof = self.removal_proof(&entry, &[1, 2, 3]);
+        let is_proved = Removal::of(self.state(), object).is_some_and(|removal| removal.remaining.len() >= removal.needed);
+        self.code(&if is_proved { Command::Removal(entry, proof) } else { Command::Governance(entry) })
     }
 
     /// An Admit for that seat with a new key, and the hash that vouches name.
@@ -70,7 +74,7 @@ const GATES: [Gate; 11] = [
     ("is answered by others, and sends Raft RPCs", |w, n| view::node_in_force(w.state(), NodeIndex(n as u16 + 1))),
     ("is listed for clients and asked for partials", |w, n| view::seats_in_force(w.state()).any(|(seat, _)| seat.0 == n as u16 + 1)),
     ("signs heads", |w, n| view::signers(w.state()).unwrap().keys.contains_key(&NodeIndex(n as u16 + 1))),
-    ("ends timelocks", |w, n| view::clock_keys(w.state()).contains_key(&NodeIndex(n as u16 + 1))),
+    ("ends timelocks", |w, n| view::timekeepers(w.state()).contains_key(&NodeIndex(n as u16 + 1))),
     ("moves log time", |w, n| {
         let Command::Beacon(mut body) = w.beacon_command(&[T0 + 9; 3]) else { unreachable!() };
         body.readings.retain(|reading| reading.index.0 == 1 || usize::from(reading.index.0) == n + 1);
@@ -153,9 +157,9 @@ fn what_nothing_enforces_cannot_be_revoked() {
 #[test]
 fn s6_the_emergency_brake_is_no_switch_that_turns_the_cluster_off() {
     let mut w = mixed();
-    assert!(view::remaining_without(w.state(), &Object::App(APP)).iter().all(|left| left.before == left.after));
-    let of_all = view::remaining_without(w.state(), &Object::Platform(Platform::Tdx));
-    assert!(of_all.iter().all(|left| (left.before, left.after, left.needed) == (3, 1, 2) && left.stops()), "{of_all:?}");
+    assert_eq!(Removal::of(w.state(), &Object::App(APP)), None);
+    let of_most = Removal::of(w.state(), &Object::Platform(Platform::Tdx)).unwrap();
+    assert_eq!((of_most.remaining.len(), of_most.needed), (1, 2));
     // One operator can revoke one node. A second revocation would leave a single node, so it needs k.
     assert_eq!(w.revoke(&Object::Seat(Seat(3)), 1), None);
     let second = Object::Seat(Seat(2));

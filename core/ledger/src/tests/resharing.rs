@@ -1,6 +1,7 @@
 //! Tests of resharing: the planner and `apply`, with nodes that deal real shares of root `prf`.
 
 mod generations;
+mod old_shares;
 mod recovery;
 mod roster;
 

@@ -175,11 +175,11 @@ fn an_apps_keys_rest_on_a_release_to_the_author() {
 fn a_release_older_than_its_row_proves_nothing() {
     let mut r = Roots::new();
     let old = r.release(0, 1, &[KeyClass::K256]);
-    r.wait(240_000);
+    r.wait(120_000);
     assert!(r.ask(0, &app_key(1), old).is_ok());
     let mut r = Roots::new();
     let old = r.release(0, 1, &[KeyClass::K256]);
-    r.wait(240_001);
+    r.wait(120_001);
     assert_eq!(r.ask(0, &app_key(1), old), Err(RefusalCode::SignBasis));
 }
 

@@ -48,7 +48,7 @@ fn a_leader_can_neither_forge_nor_replay_the_statement_of_a_node_that_went_back(
     let mut w = of_the_next_build();
     let first = w.support(3, NEXT);
     w.install(&[1, 3], NEXT);
-    w.install(&[3], Format::FIRST);
+    w.install(&[3], Format::FOUNDING);
     w.install(&[2], NEXT);
     assert_eq!(w.refusal(&Command::Support(first)), Some(RefusalCode::OutOfOrder));
     assert_eq!(w.refusal(&Command::Support(Support { serial: 3, ..first })), Some(RefusalCode::BadMessageSignature));
@@ -60,13 +60,12 @@ fn a_leader_can_neither_forge_nor_replay_the_statement_of_a_node_that_went_back(
 }
 
 #[test]
-fn no_collateral_is_judged_while_builds_are_mixed() {
+fn one_statement_of_another_build_does_not_stop_collateral() {
     let (mut w, pin) = (of_the_next_build(), Command::Collateral(Pin { dropped: Vec::new(), bundle: b"{".to_vec() }));
-    let verdict = w.refusal(&pin);
+    assert_eq!(w.refusal(&pin), Some(RefusalCode::CollateralInvalid));
     w.install(&[1], NEXT);
-    assert_eq!(w.refusal(&pin), Some(RefusalCode::BuildsMixed));
-    w.install(&[2, 3], NEXT);
-    assert_eq!(w.refusal(&pin), verdict);
+    assert!(upgrade::is_mixed(w.state()));
+    assert_eq!(w.refusal(&pin), Some(RefusalCode::CollateralInvalid), "the bundle is still judged by its content");
 }
 
 #[test]

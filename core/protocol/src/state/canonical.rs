@@ -33,6 +33,66 @@ pub trait Canonical: Sized {
     fn outline(&self, outline: &mut Outline) {
         self.put(&mut outline.bytes);
     }
+
+    /// Appends the encoding, and notes where each of its fields and rows lies.
+    fn locate(&self, map: &mut FieldMap) {
+        self.put(&mut map.bytes);
+    }
+}
+
+/// An encoding with the place of every field and row, at any depth. Tests use it to alter each, also those that are added later.
+#[derive(Default)]
+pub struct FieldMap {
+    pub(super) bytes: Writer,
+    path: String,
+    fields: Vec<FieldSpan>,
+}
+
+/// The place of one field or row in a [`FieldMap`].
+#[derive(Debug, Clone)]
+pub struct FieldSpan {
+    /// The names of the fields and the encoded keys of the rows that lead to it, such as `/seats/0002/index`.
+    pub path: String,
+    /// Its bytes; those of a row begin with its key.
+    pub span: Range<usize>,
+    /// For a row, the offset of the count of its list (4 bytes).
+    pub count_at: Option<usize>,
+}
+
+impl FieldMap {
+    /// The encoding of `value`, and its fields. Each field comes after its own parts.
+    pub fn of(value: &impl Canonical) -> (Vec<u8>, Vec<FieldSpan>) {
+        let mut map = Self::default();
+        value.locate(&mut map);
+        (map.bytes.into_bytes(), map.fields)
+    }
+
+    pub(super) fn field(&mut self, name: &str, count_at: Option<usize>, write: impl FnOnce(&mut Self)) {
+        let (start, parent) = (self.bytes.as_bytes().len(), self.path.len());
+        self.path.extend(["/", name]);
+        write(self);
+        self.fields.push(FieldSpan { path: self.path.clone(), span: start..self.bytes.as_bytes().len(), count_at });
+        self.path.truncate(parent);
+    }
+
+    /// Appends a list. `name` writes the name of a row, and `write` the row itself.
+    pub(super) fn list<R: Copy>(&mut self, rows: &[R], name: impl Fn(usize, R, &mut Writer), write: impl Fn(R, &mut Self)) {
+        let count_at = self.bytes.as_bytes().len();
+        self.bytes.u32(u32::try_from(rows.len()).unwrap_or(u32::MAX));
+        for (at, row) in rows.iter().copied().enumerate() {
+            let mut encoded = Writer::default();
+            name(at, row, &mut encoded);
+            self.field(&hex::encode(encoded.as_bytes()), Some(count_at), |map| write(row, map));
+        }
+    }
+
+    pub(super) fn rows<'a, K: Canonical + 'a, V: Canonical + 'a>(&mut self, rows: impl Iterator<Item = (&'a K, &'a V)>) {
+        let write = |(key, value): (&K, &V), map: &mut Self| {
+            map.field("key", None, |map| key.put(&mut map.bytes));
+            map.field("value", None, |map| value.locate(map));
+        };
+        self.list(&rows.collect::<Vec<_>>(), |_, (key, _), w| key.put(w), write);
+    }
 }
 
 /// Writes the encoding of a copy of one table.
@@ -131,6 +191,11 @@ impl<A: Canonical, B: Canonical> Canonical for (A, B) {
     fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok((A::take(r)?, B::take(r)?))
     }
+
+    fn locate(&self, map: &mut FieldMap) {
+        map.field("0", None, |map| self.0.locate(map));
+        map.field("1", None, |map| self.1.locate(map));
+    }
 }
 
 impl<T: Canonical> Canonical for Option<T> {
@@ -148,6 +213,13 @@ impl<T: Canonical> Canonical for Option<T> {
     fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(if r.flag("option")? { Some(<T as Canonical>::take(r)?) } else { None })
     }
+
+    fn locate(&self, map: &mut FieldMap) {
+        map.bytes.u8(self.is_some().into());
+        if let Some(value) = self {
+            value.locate(map);
+        }
+    }
 }
 
 impl<T: Canonical> Canonical for Vec<T> {
@@ -161,6 +233,10 @@ impl<T: Canonical> Canonical for Vec<T> {
         let count = count(r)?;
         r.list("list", count, 1, T::take)
     }
+
+    fn locate(&self, map: &mut FieldMap) {
+        map.list(&Vec::from_iter(self), |at, _, w| (at as u64).put(w), T::locate);
+    }
 }
 
 impl<K: Canonical + Ord, V: Canonical> Canonical for BTreeMap<K, V> {
@@ -173,6 +249,10 @@ impl<K: Canonical + Ord, V: Canonical> Canonical for BTreeMap<K, V> {
     }
     fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(take_rows(r)?.into_iter().collect())
+    }
+
+    fn locate(&self, map: &mut FieldMap) {
+        map.rows(self.iter());
     }
 }
 
@@ -196,6 +276,10 @@ impl<K: Canonical + Ord> Canonical for BTreeSet<K> {
         let rows = r.list("set", count, 1, K::take)?;
         crate::codec::ascending("set", rows.iter())?;
         Ok(rows.into_iter().collect())
+    }
+
+    fn locate(&self, map: &mut FieldMap) {
+        map.list(&Vec::from_iter(self), |_, key, w| key.put(w), K::locate);
     }
 }
 
@@ -286,6 +370,11 @@ macro_rules! state_struct {
             fn outline(&self, outline: &mut $crate::state::Outline) {
                 $(self.$field.outline(outline);)*
                 $(if self.format >= $format { self.$later.outline(outline); })*
+            }
+
+            fn locate(&self, map: &mut $crate::state::FieldMap) {
+                $(map.field(stringify!($field), None, |map| Canonical::locate(&self.$field, map));)*
+                $(if self.format >= $format { map.field(stringify!($later), None, |map| Canonical::locate(&self.$later, map)); })*
             }
         }
     };

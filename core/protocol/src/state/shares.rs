@@ -77,6 +77,19 @@ state_struct!(
     }
 );
 state_struct!(
+    /// The shares of a past epoch that may still exist.
+    OldSharesRow {
+        /// The threshold of that epoch.
+        t: u16,
+        /// The newest generation that it had shares of.
+        generation: Generation,
+        /// Log time at which the next epoch began.
+        ended: UnixMillis,
+        /// The holders that have not reported an erasure, with or without a seat.
+        holders: BTreeSet<NodeIndex>,
+    }
+);
+state_struct!(
     /// A backup package: the roots, dealt to the custodians.
     PackageRow {
         /// The backup ceremony with its Deals.

@@ -7,7 +7,7 @@ use std::fmt;
 use std::ops::{Bound, Index, RangeBounds};
 use std::sync::{Arc, OnceLock};
 
-use super::canonical::{Canonical, Outline, take_rows};
+use super::canonical::{Canonical, FieldMap, Outline, take_rows};
 use crate::codec::{DecodeError, Reader, Writer, sha256};
 
 /// A row begins a page if the first byte of its key's hash is below this, so a page has 32 rows on average.
@@ -259,6 +259,10 @@ where
         let digests: Vec<&[u8]> = self.summaries().map(|summary| summary.digest.as_slice()).collect();
         let table = self.clone();
         outline.table(&sha256(&digests), self.encoded_bytes(), Box::new(move |w| table.put(w)));
+    }
+
+    fn locate(&self, map: &mut FieldMap) {
+        map.rows(self.iter());
     }
 }
 

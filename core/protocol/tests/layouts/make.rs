@@ -321,6 +321,7 @@ impl Variants for Command {
             14 => Self::Retire(Make::make(s)),
             15 => Self::Support(Make::make(s)),
             16 => Self::Upgrade(Make::make(s)),
+            17 => Self::Removal(Make::make(s), Make::make(s)),
             _ => Self::Adopt(Make::make(s)),
         }
     }

@@ -17,6 +17,7 @@ use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::recovery::{Export, Landmark, Recover, RecoveryFile};
 use dstack_protocol::release::{Ask, Go, Intent, Out, PartialPlain, ReleaseRequest};
+use dstack_protocol::removal::RemovalRequest;
 use dstack_protocol::resume::Resume;
 use dstack_protocol::roster::{Retirement, Roster, RosterProof};
 use dstack_protocol::rpc::{BeaconAnswer, ClockAsk, NodesAnswer, ReleaseAnswer, ReleaseAsk};
@@ -101,6 +102,7 @@ wire!(
     AuditProof,
     Roster,
     Retirement,
+    RemovalRequest,
     RosterProof,
     Resume,
     Support,
@@ -270,6 +272,7 @@ pub(crate) fn layouts() -> Vec<Layout> {
         layout::<AuditProof>("audit-proof"),
         layout::<Roster>("roster"),
         layout::<Retirement>("retirement"),
+        layout::<RemovalRequest>("removal-request"),
         layout::<RosterProof>("roster-proof"),
         layout::<Resume>("resume"),
         layout::<Support>("support"),
@@ -290,7 +293,7 @@ pub(crate) fn layouts() -> Vec<Layout> {
         0 "command-genesis", 1 "command-beacon", 2 "command-intents", 3 "command-ceremony", 4 "command-open", 5 "command-step",
         6 "command-governance", 7 "command-checkpoint", 8 "command-collateral",
         9 "command-sign", 10 "command-signed", 11 "command-env", 12 "command-adopt", 13 "command-recover", 14 "command-retire",
-        15 "command-support", 16 "command-upgrade"));
+        15 "command-support", 16 "command-upgrade", 17 "command-removal"));
     all.extend(variants!(SignObject:
         0 "sign-object-root-ca", 1 "sign-object-app-ca", 2 "sign-object-server", 3 "sign-object-generation",
         4 "sign-object-app-key", 5 "sign-object-env-key", 6 "sign-object-env-key-at", 7 "sign-object-sealed-env-key-at"));

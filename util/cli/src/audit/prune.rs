@@ -45,7 +45,9 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
     let cutoff = UnixMillis(SystemClock::new().now().0.saturating_sub(keep_ms));
     let mut chosen = None;
     Replay::new(&nodes.folder, Some(&arguments.archive), None)?.certified_part(|verifier| {
-        if let Some(certified) = verifier.certified().filter(|it| it.head().size == verifier.size() && verifier.log_time() <= cutoff) {
+        // Before the first beacon the log has no time, so a head there has no known age.
+        let is_old = verifier.log_time() > UnixMillis(0) && verifier.log_time() <= cutoff;
+        if let Some(certified) = verifier.certified().filter(|it| it.head().size == verifier.size() && is_old) {
             chosen = Some((certified.cosigned().encode(), verifier.log_time()));
         }
     })?;

@@ -114,6 +114,7 @@ impl World {
         for (&index, machine) in open.holders.iter().zip([&self.machines[0], second, &self.machines[2]]) {
             let (key, keys) = (node_key(index.0), vec![(RootTag::Prf, custodians::key(index.0 as u8).public().ek)]);
             let report_data = binding::join(&JoinBinding {
+                challenges: &[],
                 cluster_id: &definition.lineage_id(),
                 generation: open.generation,
                 what: b'V',

@@ -98,6 +98,7 @@ impl Verified {
         let admitted = self.state.admissions.get(&index).and_then(|row| Admitted::of(&row.admit.body).ok()).ok_or("no node key")?;
         let identity = self.identity(context, &join.evidence)?;
         let report_data = binding::join(&JoinBinding {
+            challenges: &[],
             cluster_id: &self.definition.lineage_id(),
             generation: open.generation,
             what: open.what as u8,

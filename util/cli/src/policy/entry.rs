@@ -10,7 +10,7 @@ use dstack_protocol::governance::{Action, ActionKind, Entry, Object};
 use dstack_protocol::{UnixMillis, Wire};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 
-use super::progress::{Progress, revocation_impact};
+use super::progress::{Progress, revocation_impact, unproven_removal};
 use super::{description, list, proposal};
 use crate::args;
 use crate::failure::{CommandResult, Failure};
@@ -153,6 +153,25 @@ pub(crate) fn load(path: &Path) -> Result<Entry, Failure> {
     Entry::decode(&bytes).map_err(|error| Failure::wrong(format!("{}: {error}", path.display()), "give a file that --sign-only wrote"))
 }
 
+/// Adds each approval to the proposal of its action, if that comes earlier in `entries`.
+///
+/// A log that has stopped cannot take a proposal, so a node would not know the action of an approval that follows it.
+pub(crate) fn merged(entries: Vec<Entry>) -> Vec<Entry> {
+    let mut merged: Vec<Entry> = Vec::new();
+    for entry in entries {
+        let earlier = merged.iter_mut().find(|earlier| action_id(earlier) == action_id(&entry));
+        match (earlier, entry) {
+            (Some(Entry::Propose { approvals, .. }), Entry::Approve { approvals: more, .. }) => {
+                approvals.extend(more);
+                approvals.sort_by_key(|approval| approval.operator);
+                approvals.dedup_by_key(|approval| approval.operator);
+            }
+            (_, entry) => merged.push(entry),
+        }
+    }
+    merged
+}
+
 /// Submits an entry and reports the state of its action: `applied`, `pending` with the reason, or `recorded` if the state is unknown.
 pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure> {
     let (action, signers) = match entry {
@@ -171,7 +190,9 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
         match Progress::of(nodes, &action.object, ADVICE_TIMEOUT).await {
             Ok(progress) if progress.pending.contains(&hex::encode(id)) => {
                 let already = if new { None } else { signers.first().map(|approval| approval.operator) };
-                return Ok(format!("state=pending\n{}", list::approval_status(nodes, &id, already).await));
+                let status = list::approval_status(nodes, &id, already).await;
+                let why = if action.kind == ActionKind::Revoke { unproven_removal(&progress.revoking) } else { String::new() };
+                return Ok(format!("state=pending\n{status}{why}"));
             }
             Ok(progress) if progress.version > action.base_version => {
                 landmark::remember_after(nodes, Some(&action)).await;
@@ -183,6 +204,12 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
             }
             _ => tokio::time::sleep(PAUSE).await,
         }
+    }
+    if action.kind == ActionKind::Revoke {
+        return Ok(
+            "state=recorded\nnote: too few nodes answer now; if this has stopped the cluster, see `dstack policy unrevoke --help`\n"
+                .to_owned(),
+        );
     }
     recorded()
 }

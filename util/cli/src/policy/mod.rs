@@ -59,6 +59,7 @@ pub(crate) enum Command {
     #[command(after_help = revoke::HELP)]
     Revoke(revoke::Arguments),
     /// Undo a revocation; needs k approvals and waits for the timelock.
+    #[command(after_help = revoke::UNDO_HELP)]
     Unrevoke(revoke::Arguments),
     /// Let log time catch up after an outage of more than a day; `cluster status` shows when this is needed.
     #[command(after_help = resume::HELP)]
@@ -76,7 +77,7 @@ pub(crate) enum Command {
 pub(crate) struct Submit {
     #[command(flatten)]
     nodes: NodeArguments,
-    /// Entry files that `--sign-only` wrote, sent in this order.
+    /// Entry files that `--sign-only` wrote, sent in this order. A proposal and its approvals are sent as one.
     #[arg(required = true)]
     entries: Vec<PathBuf>,
     /// Read the entries and print the ids of their actions, but send nothing.
@@ -128,7 +129,7 @@ fn submit(arguments: &Submit) -> CommandResult {
     let nodes = Nodes::unless_offline(&arguments.nodes, arguments.dry_run)?;
     let entries = arguments.entries.iter().map(|path| entry::load(path)).collect::<Result<Vec<_>, _>>()?;
     let mut out = String::new();
-    for entry in &entries {
+    for entry in &entry::merged(entries) {
         let state = if arguments.dry_run { "state=dry-run\n".to_owned() } else { block_on(entry::send(&nodes, entry))? };
         out += &format!("action={}\n{state}", hex::encode(entry::action_id(entry)));
     }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use dstack_protocol::UnixMillis;
 use dstack_protocol::governance::Object;
-use dstack_protocol::printable::line;
 use dstack_protocol::rpc::PATH_POLICY;
 use serde_json::Value;
 
@@ -23,7 +22,7 @@ pub(super) struct Progress {
     pub(super) version: u64,
     /// Ids of pending actions, hex.
     pub(super) pending: Vec<String>,
-    /// The nodes and holders that would remain if the object were revoked.
+    /// The nodes that would remain if the object were revoked; null if that takes no node away.
     pub(super) revoking: Value,
 }
 
@@ -52,28 +51,29 @@ impl Progress {
     }
 }
 
-/// Describes the reported impact of a revocation, with one line for each count that would fall.
+/// Describes the reported impact of a revocation on the nodes.
 pub(super) fn revocation_impact(revoking: &Value) -> String {
-    let rows = revoking.get("leaves").and_then(Value::as_array).into_iter().flatten();
-    let mut text: String = rows
-        .filter_map(|row| {
-            let number = |name: &str| row.get(name).and_then(Value::as_u64);
-            let (before, after, needed) = (number("before")?, number("after")?, number("needed")?);
-            let of = line(row.get("of").and_then(Value::as_str)?);
-            (after < before).then(|| format!("  leaves        {after} of {before} {of}; {needed} are needed\n"))
-        })
-        .collect();
-    let flag = |name: &str| revoking.get(name).and_then(Value::as_bool).unwrap_or_default();
-    if flag("stops_the_cluster") {
-        let approvals = revoking.get("approvals").and_then(Value::as_u64).unwrap_or_default();
-        text += &format!("THIS STOPS THE CLUSTER, and needs {approvals} approvals\n");
-        text += match flag("for_good") {
-            true => "it CANNOT BE UNDONE: without a majority the log takes no entry any more, and no key is ever released again\n",
-            false => "no key is released until `dstack policy unrevoke`, which helps only while these nodes still run with their shares\n",
-        };
+    let numbers = ["before", "after", "needed", "approvals_without_proof"].map(|name| revoking.get(name).and_then(Value::as_u64));
+    let [Some(before), Some(after), Some(needed), Some(k)] = numbers else { return String::new() };
+    let leaves = format!("  leaves        {after} of {before} nodes in force; {needed} are needed\n");
+    if after < needed {
+        return format!("{leaves}THIS STOPS THE CLUSTER, and needs {k} approvals\n{WAY_BACK}\n");
     }
-    text
+    format!("{leaves}  approvals     {k}, unless {needed} of those nodes sign that they serve now\n")
 }
+
+/// Explains why the revocation of a node is pending, and what to do.
+pub(super) fn unproven_removal(revoking: &Value) -> String {
+    let Some(needed) = revoking.get("needed").and_then(Value::as_u64) else { return String::new() };
+    format!(
+        "note: NOT APPLIED: fewer than {needed} of the other nodes signed that they serve with a share, so this could stop the cluster\n\
+         note: bring them back (`dstack cluster status`) and repeat this command, or have more operators force it with `dstack policy approve`\n\
+         note: {WAY_BACK}\n"
+    )
+}
+
+const WAY_BACK: &str =
+    "`dstack policy unrevoke` can start a stopped cluster again only while the revoked nodes still run with their shares";
 
 #[cfg(test)]
 mod tests {
@@ -81,24 +81,17 @@ mod tests {
 
     use super::*;
 
-    fn leaving(after: u64, stops: bool, for_good: bool) -> Value {
-        json!({
-            "stops_the_cluster": stops, "for_good": for_good, "approvals": 2,
-            "leaves": [
-                { "of": "nodes in force", "before": 3, "after": after, "needed": 2 },
-                { "of": "holders of root prf\u{1b}[2J", "before": 2, "after": 2, "needed": 2 },
-            ],
-        })
+    fn leaving(after: u64) -> Value {
+        json!({ "before": 3, "after": after, "needed": 2, "approvals_without_proof": 2 })
     }
 
     #[test]
     fn an_operator_reads_what_is_left_and_whether_it_can_be_undone() {
-        assert_eq!(revocation_impact(&leaving(2, false, false)), "  leaves        2 of 3 nodes in force; 2 are needed\n");
-        assert_eq!(revocation_impact(&leaving(3, false, false)), "", "an app's revocation takes no node out");
-        let last = revocation_impact(&leaving(1, true, true));
-        assert!(last.contains("1 of 3 nodes") && last.contains("2 approvals") && last.contains("CANNOT BE UNDONE"), "{last}");
-        assert!(revocation_impact(&leaving(2, true, false)).contains("unrevoke"));
-        assert_eq!(revocation_impact(&Value::Null), "", "an older node says nothing");
+        let first = revocation_impact(&leaving(2));
+        assert!(first.starts_with("  leaves        2 of 3 nodes in force; 2 are needed\n") && !first.contains("STOPS"), "{first}");
+        let last = revocation_impact(&leaving(1));
+        assert!(last.contains("1 of 3 nodes") && last.contains("2 approvals") && last.contains("unrevoke"), "{last}");
+        assert_eq!(revocation_impact(&Value::Null) + &unproven_removal(&Value::Null), "", "an app's revocation takes no node out");
     }
 
     #[test]

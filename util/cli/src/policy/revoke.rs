@@ -10,11 +10,18 @@ use crate::args;
 use crate::failure::{CommandResult, Failure};
 
 pub(crate) const HELP: &str = "A revocation needs r signatures, has no timelock, and voids the pending actions on its object. Revoking a
-node's seat, measurement or platform excludes the node at once. A revocation that would leave too few nodes or
-holders needs k signatures; the remaining numbers are shown before you confirm.
+node's seat, measurement or platform excludes the node at once. That needs k signatures, unless enough of the other
+nodes sign that they serve now; the remaining numbers are shown before you confirm.
 
 Examples: dstack policy revoke --genesis cluster --app-id $APP --key alice.key
           dstack policy revoke --genesis cluster --measurement $COMPOSE_HASH --key alice.key";
+
+pub(crate) const UNDO_HELP: &str = "If the cluster has stopped for lack of the revoked node, keep that node running, sign offline, and send
+k signatures together. A node that refuses the base version names the right one.
+
+Example: dstack policy unrevoke --genesis cluster --seat 2 --base-version 1 --key alice.key --sign-only undo.bin
+         dstack policy approve --genesis cluster --entry undo.bin --key bob.key --sign-only approval.bin
+         dstack policy submit --genesis cluster undo.bin approval.bin";
 
 #[derive(Args)]
 pub(crate) struct Arguments {

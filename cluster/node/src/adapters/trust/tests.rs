@@ -170,6 +170,10 @@ impl Log for Frozen {
         Ok(())
     }
 
+    fn received_size(&self) -> u64 {
+        0
+    }
+
     fn applied(&self) -> tokio::sync::watch::Receiver<u64> {
         tokio::sync::watch::channel(0).1
     }

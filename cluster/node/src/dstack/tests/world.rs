@@ -131,6 +131,10 @@ impl Log for ExtendedLog {
             read(Some(&state));
         })
     }
+    fn received_size(&self) -> u64 {
+        0
+    }
+
     fn applied(&self) -> watch::Receiver<u64> {
         self.log.applied()
     }

@@ -31,6 +31,7 @@ const CASES: &[(&str, Series, Series)] = &[
     ("KmsFrequentElections", &[("kms_raft_term", "1+1x90")], &[("kms_raft_term", "40x80 42x9")]),
     ("KmsNoMargin", &[("kms_node_alarm{alarm='NO_MARGIN'}", "1x90")], &[("kms_node_alarm{alarm='NO_MARGIN'}", "0x85 1x4")]),
     ("KmsOldSharesKept", &[("kms_node_alarm{alarm='OLD_SHARES_KEPT'}", "1x90")], &[("kms_node_alarm{alarm='NO_MARGIN'}", "1x90")]),
+    ("KmsOldSharesSuffice", &[("kms_node_alarm{alarm='OLD_SHARES_SUFFICE'}", "1x90")], &[("kms_node_alarm{alarm='NO_MARGIN'}", "1x90")]),
     ("KmsRefreshOverdue", &[("kms_node_alarm{alarm='REFRESH_OVERDUE'}", "1x90")], &[("kms_node_alarm{alarm='REFRESH_OVERDUE'}", "0x90")]),
     ("KmsBackupUnproved", &[("kms_node_alarm{alarm='BACKUP_UNPROVED'}", "1x90")], &[("kms_node_alarm{alarm='BACKUP_UNPROVED'}", "0x90")]),
     ("KmsJoinStalled", &[("kms_node_alarm{alarm='JOIN_STALLED'}", "1x90")], &[("kms_node_alarm{alarm='JOIN_STALLED'}", "0x90")]),

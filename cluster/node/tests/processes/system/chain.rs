@@ -276,7 +276,7 @@ fn the_chain_decides_and_no_provider_or_node_can_overrule_it() {
     let (genesis, hash) = (cluster.genesis().display().to_string(), app.compose_hash);
     let mut w = World { cluster, workload, runtime: crate::workload::runtime() };
     w.refused(1, "CHAIN_UNSET");
-    soon("format 3", || Some(w.status(1, "/state/format")).filter(|format| *format == 3).ok_or_else(String::new));
+    soon("format 3", || Some(w.status(1, "/state/format")).filter(|format| format.as_u64() >= Some(3)).ok_or_else(String::new));
     w.set_chain(&kms);
 
     // The owner follows the refusals.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dstack_fixtures::pages;
-use dstack_processes::process::{outcome, run};
+use dstack_processes::process::run;
 use dstack_processes::{Binaries, Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, measure_executable, until};
 use dstack_protocol::upgrade::Format;
 use dstack_traffic::load::{Load, await_all, await_epoch_after, refresh};
@@ -63,8 +63,6 @@ fn mixed_cluster_elects_and_reshares_in_the_old_format(cluster: &mut Cluster) {
         run(&mut refresh(cluster)).unwrap();
         await_epoch_after(cluster, epoch);
     }
-    let (status, _, stderr) = outcome(&mut cluster.generation("new", 1).unwrap()).unwrap();
-    assert!(!status.success() && stderr.contains("finish the upgrade"), "{stderr}");
     assert!(!has_switched(&cluster.node(1).status().unwrap()));
 }
 

@@ -12,7 +12,6 @@ use dstack_protocol::genesis::{Genesis, collateral_id};
 use dstack_protocol::log::{Record, RecordKind, body_hash};
 use dstack_protocol::release::Mode;
 use dstack_protocol::state::IntentRow;
-use dstack_protocol::upgrade::Format;
 use dstack_protocol::{AppId, Generation, NodeIndex, RefusalCode, UnixMillis, Wire};
 use dstack_secret::Secret;
 
@@ -275,13 +274,11 @@ fn a_panic_during_verification_refuses_the_pin_and_nothing_else() {
 }
 
 #[test]
-fn endorsements_are_pinned_from_format_3_on_and_not_dropped() {
+fn endorsements_are_pinned_and_not_dropped() {
     let mut w = World::new();
     let endorsement = include_bytes!("../../../../../core/attest/tests/endorsement/firmware.binarypb").to_vec();
     let pool = X509Pool::default().with_endorsements([&endorsement]).unwrap();
     let endorsed = CollateralBundle::compose(w.bundle(&[spec(17, 10)]).tdx_platforms(), &pool).unwrap();
-    assert_eq!(w.pin(&[], endorsed.bytes()), Some(RefusalCode::CollateralInvalid));
-    w.machine.state.as_mut().unwrap().format = Format::COMPACT_INTENTS;
     assert_eq!(w.pin(&[], endorsed.bytes()), None);
     assert_eq!(w.pin(&[], w.bundle(&[spec(18, 1)]).bytes()), Some(RefusalCode::CollateralDrops));
 }

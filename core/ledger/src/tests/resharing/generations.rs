@@ -3,7 +3,6 @@
 use dstack_protocol::env::EnvKeyId;
 use dstack_protocol::generation::{AppEpochProof, Move, Pace};
 use dstack_protocol::limits::APP_EPOCHS_KEPT_MAX;
-use dstack_protocol::upgrade::Format;
 
 use super::recovery::refused;
 use super::*;
@@ -14,16 +13,14 @@ const NEW: Generation = Generation(1);
 const PREMATURE: Option<RefusalCode> = Some(RefusalCode::GenerationOrder);
 
 impl Nodes {
-    fn upgraded() -> Self {
+    fn with_an_app() -> Self {
         let mut nodes = Self::formed(3);
-        nodes.w.install(&[1, 2, 3], Format::GENERATIONS);
-        assert_eq!(nodes.w.code(&Command::Upgrade(Format::GENERATIONS)), None);
         assert_eq!(nodes.w.govern(ActionKind::SetAppPolicy, Object::App(APP), 0, World::policy(Rate::DEFAULT).encode(), 0), None);
         nodes
     }
 
     fn with_two_generations() -> Self {
-        let mut nodes = Self::upgraded();
+        let mut nodes = Self::with_an_app();
         assert_eq!(nodes.decide(ActionKind::NewGeneration, NEW), None);
         nodes.settle(A_MOMENT, HONEST);
         nodes
@@ -46,16 +43,8 @@ impl Nodes {
 }
 
 #[test]
-fn format_1_has_no_generations() {
-    let mut nodes = Nodes::formed(3);
-    assert_eq!(nodes.decide(ActionKind::NewGeneration, NEW), Some(RefusalCode::ActionUnsupported));
-    let size = nodes.w.state().size;
-    assert_eq!((nodes.move_apps(Pace::AtOnce, &[]), nodes.w.state().size), (Some(RefusalCode::Malformed), size));
-}
-
-#[test]
 fn a_cluster_without_a_root_ca_gets_no_new_roots() {
-    let nodes = Nodes::upgraded();
+    let nodes = Nodes::with_an_app();
     let action = nodes.w.action(ActionKind::NewGeneration, Object::Generation(NEW), Vec::new());
     let mut state = nodes.w.state().clone();
     assert_eq!(generations::check(&state, &action), Ok(()));
@@ -65,7 +54,7 @@ fn a_cluster_without_a_root_ca_gets_no_new_roots() {
 
 #[test]
 fn each_step_needs_the_one_before() {
-    let mut nodes = Nodes::upgraded();
+    let mut nodes = Nodes::with_an_app();
     assert_eq!([nodes.move_apps(Pace::AtOnce, &[]), nodes.decide(ActionKind::DestroyGeneration, OLD)], [PREMATURE; 2]);
     assert_eq!([OLD, Generation(2), NEW].map(|number| nodes.decide(ActionKind::NewGeneration, number)), [PREMATURE, PREMATURE, None]);
     assert_eq!(nodes.move_apps(Pace::AtOnce, &[]), PREMATURE);
@@ -89,7 +78,7 @@ fn each_step_needs_the_one_before() {
 
 #[test]
 fn a_leader_neither_begins_nor_drops_a_generation() {
-    let mut nodes = Nodes::upgraded();
+    let mut nodes = Nodes::with_an_app();
     let all = nodes.running();
     let open = ceremony::opening(nodes.w.state(), CeremonyKind::Dkg, all.clone(), all);
     assert!(nodes.w.code(&Command::Open(Open { generation: NEW, roots: vec![RootTag::Prf], ..open })).is_some());
@@ -105,7 +94,7 @@ fn a_leader_neither_begins_nor_drops_a_generation() {
 
 #[test]
 fn a_snapshot_neither_moves_nor_destroys_without_the_operators() {
-    let (lagging, mut nodes) = (Nodes::upgraded().w.machine, Nodes::with_two_generations());
+    let (lagging, mut nodes) = (Nodes::with_an_app().w.machine, Nodes::with_two_generations());
     let forged = |nodes: &Nodes, forge: fn(&mut State)| {
         let mut state = nodes.w.state().clone();
         assert_eq!(lagging.restored(&state.to_bytes()).err(), None);
@@ -136,7 +125,7 @@ fn one_action_moves_10_000_apps_and_their_env_keys_follow_in_bounded_batches() {
 
 #[test]
 fn one_node_cannot_take_the_place_of_an_app_epoch_to_come_or_displace_the_current_one() {
-    let mut w = Nodes::upgraded().w;
+    let mut w = Nodes::with_an_app().w;
     let (cluster_id, id) = (w.cluster_id, |app_epoch| EnvKeyId { generation: OLD, app_id: APP, app_epoch });
     let attempt = |app_epoch| Command::Env(EnvAttempt::of(id(app_epoch), 1));
     let proof = |signers: [(u16, u16); 2]| {
@@ -147,7 +136,9 @@ fn one_node_cannot_take_the_place_of_an_app_epoch_to_come_or_displace_the_curren
         assert_eq!([w.code(&proof(alone)), w.code(&attempt(1))], [RefusalCode::BadMessageSignature, RefusalCode::AuthorityEpoch].map(Some));
     }
     assert_eq!([w.code(&proof([(1, 1), (3, 3)])), w.code(&attempt(21))], [None, Some(RefusalCode::AuthorityEpoch)]);
-    (1..=20).rev().for_each(|app_epoch| assert_eq!(w.code(&attempt(app_epoch)), None));
+    (16..=20).for_each(|app_epoch| assert_eq!(w.code(&attempt(app_epoch)), None));
+    // The row of epoch 16 has made room, and its key must not be computed a second time.
+    (1..=16).for_each(|app_epoch| assert_eq!(w.code(&attempt(app_epoch)), Some(RefusalCode::AuthorityEpoch)));
     assert!(w.state().rotation.env_keys.len() == APP_EPOCHS_KEPT_MAX && w.state().env_row(id(20)).is_some());
 }
 

@@ -8,7 +8,6 @@ use dstack_protocol::custodians::Custodians;
 use dstack_protocol::genesis::{Genesis, collateral_id};
 use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::recovery::{Export, Recover, RecoveryFile};
-use dstack_protocol::upgrade::Format;
 use dstack_test_ledger::custodians::key as custodian_key;
 
 use super::roster::Life;
@@ -154,7 +153,7 @@ fn repairs_snapshots_and_the_audit_work_in_each_new_lineage() {
         refused(old.w.machine.restored(&bytes), "another lineage");
         let mut forged = state.clone();
         assert!(forged.governance.revoked.remove(&object) && forged.governance.revocations.remove(&object).is_some());
-        refused(blank.restored(&forged.to_bytes()), "a decision of the operators differs");
+        refused(blank.restored(&forged.to_bytes()), "no later action of the operators explains the change");
         forged = state.clone();
         forged.admissions.get_mut(&NodeIndex(3)).unwrap().admit = state.admissions[&NodeIndex(4)].admit.clone();
         refused(blank.restored(&forged.to_bytes()), "another node was admitted");
@@ -320,8 +319,7 @@ fn an_export_is_due_only_with_a_package_and_after_a_change_that_matters() {
 #[test]
 fn a_new_generation_that_no_app_uses_does_not_void_the_older_backup() {
     let mut old = Nodes::formed(3).backed_up();
-    old.w.install(&[1, 2, 4], Format::GENERATIONS);
-    assert_eq!((old.w.code(&Command::Upgrade(Format::GENERATIONS)), old.decide(ActionKind::NewGeneration, Generation(1))), (None, None));
+    assert_eq!(old.decide(ActionKind::NewGeneration, Generation(1)), None);
     while old.w.state().roots.len() == 1 {
         assert!(old.running().into_iter().any(|index| old.deliver(index, HONEST)) || old.lead(A_MOMENT));
     }

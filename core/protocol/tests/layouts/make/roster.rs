@@ -1,6 +1,7 @@
 //! Generators of rosters, retirements and their proofs.
 
 use dstack_protocol::genesis::Genesis;
+use dstack_protocol::removal::{RemovalProof, RemovalRequest};
 use dstack_protocol::resume::Resume;
 use dstack_protocol::roster::{Labels, Listing, PATIENCE_S_MIN, Retirement, Roster, RosterProof, Spread};
 use dstack_protocol::state::Seating;
@@ -40,6 +41,18 @@ impl Make for Roster {
 impl Make for Retirement {
     fn make(s: &mut Source<'_>) -> Self {
         Self { seat: Make::make(s), members_version: Make::make(s), beacon_pos: Make::make(s), signatures: s.map(4) }
+    }
+}
+
+impl Make for RemovalRequest {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { action_id: Make::make(s), beacon: Make::make(s) }
+    }
+}
+
+impl Make for RemovalProof {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { beacon_pos: Make::make(s), signatures: s.map(4) }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of DKLs23 setups and runs between simulated holders.
 
 mod pair_renewal;
+mod repeated_run;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
