@@ -200,16 +200,17 @@ fn known_outputs_are_compared_and_a_liar_is_named_one_round_later() {
             assert_eq!(w.cluster.log.size(), size + 2, "the intent, after the batch signature");
             assert_eq!(asked(&peers, PATH_PEER_UNPROVEN), [near]);
         }
-        // A faulty holder is asked once without and once with proofs, and is then replaced.
+        // A liar is asked once without and once with proofs, and is then replaced. An answer that is no partial is dropped at once.
         let liar = Node::start(&w.cluster, 2, with_index(&w.shares[2], NodeIndex(2)));
         let noise = Out { index: NodeIndex(2), epoch: Epoch(1), kem: [1; 32], ct: vec![2; 64] };
-        for behaviour in [PeerBehaviour::Honest(Arc::clone(&liar.holder)), PeerBehaviour::Replies(noise.encode())] {
+        let lies = (PeerBehaviour::Honest(Arc::clone(&liar.holder)), (vec![2], vec![2, 3]));
+        for (behaviour, expected) in [lies, (PeerBehaviour::Replies(noise.encode()), (vec![2, 3], vec![]))] {
             let size = w.cluster.log.size();
             let peers = InProcess::measured(w.peers(&[(2, behaviour)]), &[(2, 1), (3, 500)]);
             combine.coordinator = w.nodes[0].coordinator(peers.clone(), 8);
             assert_eq!(bytes(&served(&combine).await), first);
             assert_eq!(w.cluster.log.size(), size + 2, "the same request: recorded once");
-            assert_eq!((asked(&peers, PATH_PEER_UNPROVEN), asked(&peers, PATH_PEER_PARTIAL)), (vec![2], vec![2, 3]));
+            assert_eq!((asked(&peers, PATH_PEER_UNPROVEN), asked(&peers, PATH_PEER_PARTIAL)), expected);
         }
         // An output that is not cached needs proofs.
         let key_requests = vec![KeyRequest::new(KeyClass::P256, vec![]).unwrap()];

@@ -114,8 +114,9 @@ fn one_operator_cannot_void_the_unrevoke_that_a_stopped_cluster_waits_for() {
 #[test]
 fn one_operator_cannot_void_an_unrevoke_while_it_collects_approvals() {
     let mut w = stopped();
-    let (first, veto) = (w.entry(ActionKind::Unrevoke, SECOND, 1), w.entry(ActionKind::Revoke, SECOND, 1));
-    let complete = w.entry(ActionKind::Unrevoke, SECOND, 2);
+    let (first, complete) = (w.entry(ActionKind::Unrevoke, SECOND, 1), w.entry(ActionKind::Unrevoke, SECOND, 2));
+    let action = w.action(ActionKind::Revoke, SECOND, vec![]);
+    let veto = Entry::Propose { approvals: messages::approvals(&action, &operators()[2..3]), action };
     assert_eq!([first, veto, complete].map(|entry| w.code(&Command::Governance(entry))), [None; 3]);
     assert!(view::is_being_unrevoked(w.state(), &SECOND));
 }
