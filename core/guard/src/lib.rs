@@ -17,7 +17,7 @@
 //! 1. **The sharings of the state are trusted.** This process took part in making them from trusted ones, or `t` of their holders have
 //!    confirmed its state with their shares. So a new process begins with all that an honest holder knew.
 //! 2. **The state has every signed action that this process has applied.** Within one log, the ledger refuses a snapshot that lacks one.
-//!    When the log is lost or set aside, the guard keeps the last state, and compares.
+//!    The guard keeps the last state of a log that is lost or set aside, and compares the next one with it.
 //!
 //! The operators' signatures in a state are verified when it is received (`dstack_ledger::KmsMachine::restored`) or applied, and not again
 //! here. Never: does I/O, reads a clock, or sees a share. Source: threshold.md §11, which lists each input and who vouches for it; ADR 0073.

@@ -1,4 +1,4 @@
-//! What a process knows apart from its log: the sharings that it trusts, and the decisions that it has seen.
+//! The memory of a process, apart from its log: the sharings that it trusts, and the decisions that it has seen.
 //!
 //! The host controls the disk, and can make a node begin another log without ending its process. The shares in memory outlive that, so
 //! this knowledge does too.

@@ -1,4 +1,4 @@
-//! What an attacker asks of a holder that has taken his state. Each answer is judged by the real state, and not by the holder's rules.
+//! The goals of an attacker whose state a holder has taken. Each answer is judged by the real state, and not by the holder's rules.
 
 use std::sync::Arc;
 use std::time::Duration;
