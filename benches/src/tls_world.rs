@@ -14,7 +14,6 @@ use dstack_ratls::client::{ClientConnection, ClientDialer, ClientRequest};
 use dstack_ratls::server::Setup;
 use dstack_ratls::{AttestVerifier, CertificateSource, CertifiedIdentity, HelloIdentity, Limits, Now, Server};
 use dstack_secret::Secret;
-use ed25519_dalek::SigningKey;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
@@ -69,7 +68,7 @@ impl TlsWorld {
             now: now.clone(),
             limits: Limits { handshakes_per_second_max: u32::MAX, per_source_max: usize::MAX, ..Limits::default() },
             verifier_threads: 1,
-            hello: HelloIdentity { cluster_id: ClusterId([1; 32]), seat: Seat(1), signer: Arc::new(SigningKey::from_bytes(&[1; 32])) },
+            hello: HelloIdentity::new(ClusterId([1; 32]), Seat(1), [1; 32], Arc::new(|_| Err("only clients connect".to_owned()))),
             node_router: Default::default(),
             client_router: Default::default(),
         };

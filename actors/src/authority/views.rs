@@ -238,7 +238,8 @@ impl Views {
     async fn gather(&self, view: &View, action_hash: &[u8; 32]) -> Result<Vec<(NodeIndex, [u8; 64])>, Refusal> {
         let ViewParts { cluster_id, seat: own, node_key, log, peers, .. } = &self.parts;
         let (seats, needed) = read(&**log, |state| {
-            let seats = view::seats_in_force(state).map(|(seat, row)| (seat, row.index, row.node_key));
+            let seats =
+                view::seats_in_force(state).filter_map(|(seat, row)| Some((seat, row.index, view::key_in_force(state, row.index)?)));
             (Vec::from_iter(seats), usize::from(seating::threshold(state)))
         })?;
         let bytes = &view.signed_bytes(cluster_id, action_hash);

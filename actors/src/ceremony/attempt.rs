@@ -9,9 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dstack_guard::{Challenge, VerifiedJoins};
+use dstack_guard::{Challenge, VerifiedJoins, doubtful_dealers};
 use dstack_ledger::runs::Runs;
 use dstack_protocol::ceremony::{CeremonyKind, Message, MessageKind, Open, ReadyBody};
+use dstack_protocol::state::State;
 use dstack_protocol::{Generation, NodeIndex, Refusal, RefusalCode, Wire as _};
 use dstack_threshold::dkg::{Checked, RootRun, Stage};
 use dstack_threshold::share::ShareId;
@@ -42,6 +43,8 @@ pub(super) struct Participation {
     bodies: BTreeMap<([u8; 32], MessageKind), Vec<u8>>,
     /// The transcripts of the runs in which this node's sub-shares have verified.
     received: BTreeSet<[u8; 32]>,
+    /// The dealers whose Deals this node neither accepts nor accuses.
+    doubtful: BTreeSet<NodeIndex>,
 }
 
 impl Participation {
@@ -55,11 +58,12 @@ impl Participation {
             verdict: None,
             bodies: BTreeMap::new(),
             received: BTreeSet::new(),
+            doubtful: BTreeSet::new(),
         }
     }
 
     pub(super) fn rejected(&self) -> BTreeSet<NodeIndex> {
-        self.verdict.as_ref().map(|verdict| verdict.rejected.clone()).unwrap_or_default()
+        self.verdict.iter().flat_map(|verdict| &verdict.rejected).chain(&self.doubtful).copied().collect()
     }
 
     pub(super) async fn take_part(
@@ -125,6 +129,14 @@ impl Participation {
             // The pairwise setup runs in the background during commits and deals.
             let seats = run.members().into_iter().filter_map(|member| Some((member, seen.nodes.get(&member)?.0)));
             parts.setups.begin(run.root(), seen.ca, run.inst(), index, seats.collect());
+        }
+        let doubtful_in = |state: &State, run: &RootRun| {
+            let own_deal = self.bodies.get(&(run.inst(), MessageKind::Deal)).map(Vec::as_slice);
+            doubtful_dealers(state, &parts.cluster_id, &attempt.row, run, (index, own_deal))
+        };
+        self.doubtful = read(&*parts.log, |state| runs.iter().flat_map(|(_, run)| doubtful_in(state, run)).collect())?;
+        if !self.doubtful.is_empty() {
+            return Ok(());
         }
         for (generation, run) in runs.iter().filter(|(_, run)| run.missing().contains(&index)) {
             let kinds: &[MessageKind] = match run.stage() {

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use dstack_actors::ports::Evidence as _;
 use dstack_actors::signing::wire::RunAsk;
-use dstack_guard::{Challenge, Confirmation, Guard, Position, Recipient, VerifiedJoins, join_report_data};
+use dstack_guard::{Challenge, Confirmation, Guard, Position, Recipient, VerifiedJoins, doubtful_dealers, join_report_data};
 use dstack_ledger::KmsMachine;
 use dstack_ledger::commands::ceremony::opening;
+use dstack_ledger::runs::run_of;
 use dstack_protocol::ceremony::{CeremonyKind, JoinBody, MessageKind};
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::release::Go;
@@ -122,6 +123,38 @@ fn a_process_that_lost_its_log_obeys_a_revocation_until_the_new_log_has_it() {
         assert_eq!(cluster.govern(ActionKind::Revoke, Object::App(APP), Vec::new()), None);
         assert!(compare().is_empty() && node.shares.guard().record().is_some());
         assert_eq!(node.holder.go(go).await.unwrap_err().code, RefusalCode::AppRevoked);
+    });
+}
+
+#[test]
+fn a_holder_that_lost_its_log_uses_no_share_in_a_log_of_other_founders() {
+    run(async {
+        let (cluster, mut shares) = Cluster::with_root(3);
+        let node = Node::start(&cluster, 1, shares.remove(0));
+        let real = cluster.log.read(State::clone);
+        let mut forged = real.clone();
+        forged.members.get_mut(&0).unwrap().signers.insert(NodeIndex(3), [9; 32]);
+
+        let mut guard = node.shares.guard_mut();
+        guard.begin_log(Some(real.clone()));
+        guard.compare(&forged);
+        assert_eq!((guard.erasure(&forged), guard.missing()), (None, [Object::Roster.path_name()].into()));
+        guard.compare(&real);
+        assert!(guard.erasure(&real).is_some());
+    });
+}
+
+#[test]
+fn a_holder_doubts_a_key_generation_that_lacks_its_own_deal() {
+    run(async {
+        let (cluster, _) = Cluster::with_root(3);
+        let state = cluster.log.read(State::clone);
+        let (attempt, own) = (state.ceremonies.values().next().unwrap(), NodeIndex(2));
+        let run = run_of(&state, &cluster.id, attempt, RootTag::Prf).unwrap();
+        let [logged, other] = [own, NodeIndex(1)]
+            .map(|dealer| attempt.messages.iter().find(|message| (message.kind, message.index) == (MessageKind::Deal, dealer)).unwrap());
+        let doubted = |made: Option<&[u8]>| doubtful_dealers(&state, &cluster.id, attempt, &run, (own, made));
+        assert_eq!([doubted(Some(&logged.body)), doubted(Some(&other.body)), doubted(None)], [vec![], vec![own], vec![own]]);
     });
 }
 

@@ -113,10 +113,11 @@ impl Node {
 
         let roots = tls_world::roots();
         let (verifier, host) = (Arc::new(AttestVerifier::new(tls_world::material(&roots))), Host::tdx(&seat.to_string(), &roots)?);
-        let evidence =
-            |report_data: [u8; 64]| host.evidence(&Measured::executable(b"node"), &report_data, NOW).map_err(|error| error.to_string());
-        let source = CertificateSource::new(CertifiedIdentity::for_node(NOW, Duration::from_secs(3600), evidence)?);
-        let hello = HelloIdentity { cluster_id: cluster.id, seat, signer: Arc::new(genesis::node_key(seat.0)) };
+        let evidence = move |report_data: [u8; 64]| {
+            host.evidence(&Measured::executable(b"node"), &report_data, NOW).map_err(|error| error.to_string())
+        };
+        let source = CertificateSource::new(CertifiedIdentity::for_node(NOW, Duration::from_secs(3600), &evidence)?);
+        let hello = HelloIdentity::new(cluster.id, seat, genesis::node_key(seat.0).verifying_key().to_bytes(), Arc::new(evidence));
         let dialer = PeerDialer::new(Arc::clone(&source), verifier.clone(), Arc::clone(&now), hello.clone(), PeerLimits::default())?;
         let setup = Setup {
             source,

@@ -62,6 +62,8 @@ pub(crate) fn run(data: &[u8]) {
         governance::Entry,
         governance::OperatorsBody,
         hello::Hello,
+        hello::HelloProof,
+        dstack_protocol::renewal::RenewalRequest,
         log::Record,
         log::Head,
         log::SignedTreeHead,

@@ -11,13 +11,14 @@ use dstack_actors::ceremony::ShareFiles;
 use dstack_ledger::Leaf;
 use dstack_ledger::start::Marker;
 use dstack_member::ports::{Files, StartRecords};
-use dstack_protocol::{Epoch, Generation, NodeIndex, RootTag, Seat, Wire as _, log};
+use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RootTag, Seat, Wire as _, log};
 use dstack_raft::LeafSink;
 use dstack_rules::Event;
 use dstack_secret::{Locked, Secret};
 use dstack_storage::engine::{MemoryEngine, Op, Record};
 use dstack_storage::{Batch, Engine, EngineError, EngineKind, Page, Tree};
-use dstack_threshold::share_file::ShareName;
+use dstack_threshold::node_key::NodeKey;
+use dstack_threshold::share_file::{SealingKey, ShareName};
 
 use crate::cell::SyncCell;
 use crate::executor::Process;
@@ -35,7 +36,10 @@ pub(crate) struct Disk {
     next_leaf: u64,
     pub(crate) files: BTreeMap<String, Vec<u8>>,
     shares: BTreeMap<(Epoch, Generation, Option<RootTag>, NodeIndex), [u8; 32]>,
+    /// The seed of the first key. A node uses it only while there is no `key_file`.
     pub(crate) node_key: [u8; 32],
+    /// The sealed keys, and their public halves.
+    key_file: Option<(Vec<u8>, Vec<[u8; 32]>)>,
     /// Whether a node has used its key on this disk.
     pub(crate) took_part: bool,
     pub(crate) marker: Option<Marker>,
@@ -48,12 +52,27 @@ impl Disk {
 
     /// What a restart leaves on a platform that cannot seal: only the public files.
     pub(crate) fn unsealed(&self) -> Self {
-        Self { engine: MemoryEngine::new(), shares: BTreeMap::new(), node_key: random::bytes(), marker: None, ..self.clone() }
+        Self {
+            engine: MemoryEngine::new(),
+            shares: BTreeMap::new(),
+            node_key: random::bytes(),
+            key_file: None,
+            marker: None,
+            ..self.clone()
+        }
     }
 
     /// The keys and shares, without the log.
     pub(crate) fn without_log(&self) -> Self {
-        Self { shares: self.shares.clone(), node_key: self.node_key, took_part: self.took_part, ..Self::default() }
+        let Self { shares, node_key, key_file, took_part, .. } = self.clone();
+        Self { shares, node_key, key_file, took_part, ..Self::default() }
+    }
+
+    /// The keys with which a node starts on this disk.
+    pub(crate) fn keys(&self) -> NodeKey {
+        let (sealing, name) = sealing();
+        let opened = self.key_file.as_ref().map(|(file, _)| NodeKey::open(&sealing, &name, file).unwrap());
+        opened.unwrap_or_else(|| NodeKey::new(Secret::take(&mut self.node_key.clone())))
     }
 
     /// The epoch and the generation of each sealed share of `root`.
@@ -79,6 +98,11 @@ impl Disk {
         engine.write(&batch).unwrap();
         Self { engine, ..self.clone() }
     }
+}
+
+fn sealing() -> (SealingKey, ShareName) {
+    let cluster_id = ClusterId([0; 32]);
+    (SealingKey::derive(&cluster_id, b"", None, Some(&Secret::take(&mut [1; 32]))).unwrap(), ShareName::node_key(cluster_id, NodeIndex(1)))
 }
 
 /// The time that a slow disk adds to one operation.
@@ -175,11 +199,15 @@ impl LeafSink for Mounted {
 }
 
 impl StartRecords for Mounted {
-    fn keep_key(&self) -> anyhow::Result<()> {
-        if self.disk.borrow().took_part {
+    fn keep_key(&self, node_key: &NodeKey) -> anyhow::Result<()> {
+        let held = node_key.held();
+        let is_stored = |disk: &Disk| disk.took_part && (!self.seals || disk.key_file.as_ref().is_some_and(|(_, stored)| *stored == held));
+        if is_stored(&self.disk.borrow()) {
             return Ok(());
         }
         Ok(self.change(Port::File, |disk| {
+            let (sealing, name) = sealing();
+            disk.key_file = self.seals.then(|| (node_key.seal(&sealing, &name, || Ok::<_, ()>([0; 24])).unwrap(), held));
             disk.took_part = true;
             Ok(())
         })?)

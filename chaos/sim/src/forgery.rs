@@ -46,15 +46,17 @@ pub(crate) async fn every_field_is_forged(world: World) {
         applied(&clients::govern(world, A, kind, revoked()).await);
     }
     applied(&clients::refresh(world, A).await);
-    until_state(world, |state| state.epoch.0 == 2 && state.resharing.unerased.is_empty()).await;
+    until_state(world, |state| state.epoch.0 == 2 && state.resharing.unerased.is_empty() && !state.renewals.is_empty()).await;
 
     // The requests are recorded while they are allowed.
     let goals = Goals::record(world, guests).await;
     earlier.push(state_of(world, A));
-    applied(&clients::govern(world, A, ActionKind::Revoke, revoked()).await);
     let mut policy: AppPolicy = state_of(world, A).decoded_policy(&APPS[0]).unwrap();
     policy.classes.retain(|class| *class != goals::WITHDRAWN);
     applied(&clients::act(world, A, "policy change", ActionKind::SetAppPolicy, Object::App(APPS[0]), policy.encode()).await);
+    // One earlier state lacks the revocation and no other action, so that a single counter can hide the difference.
+    earlier.push(state_of(world, A));
+    applied(&clients::govern(world, A, ActionKind::Revoke, revoked()).await);
 
     let is_no_deal = |command: &mut Command| !matches!(command, Command::Ceremony(message) if message.kind == MessageKind::Deal);
     let _no_deals = inject("lost deals", &world.seats(), Effect::Proposals(Box::new(is_no_deal)));

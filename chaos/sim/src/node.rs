@@ -24,7 +24,6 @@ use dstack_rules::{Event, StopCause};
 use dstack_secret::Secret;
 use dstack_storage::{LogStore, LogWriter, RecordKey};
 use dstack_test_cluster::cluster::DeviceEvidence;
-use dstack_threshold::node_key::NodeKey;
 
 use crate::disk::{self, Mounted};
 use crate::executor::{Process, sleep};
@@ -73,12 +72,12 @@ async fn live(
     started: impl FnOnce(Arc<Node>),
 ) -> anyhow::Result<String> {
     let (process, seat) = (&mounted.process, mounted.process.seat);
-    let (mut key, phase) = {
+    let (node_key, phase) = {
         let mut disk = mounted.disk.borrow();
         if disk.marker.is_none() && disk.has_records() {
             *disk = disk.without_log();
         }
-        (disk.node_key, Phase::at_start(disk.marker, !disk.took_part))
+        (Arc::new(disk.keys()), Phase::at_start(disk.marker, !disk.took_part))
     };
     let store = LogStore::on_engine(Box::new(mounted.clone()), &RecordKey::new(Secret::take(&mut [1; 32])), None)?;
     let (term, leader) = store.read_vote()?.map(|bytes| Vote::from_stored(&bytes)).map_or((0, 0), |vote| (vote.term, vote.seat));
@@ -92,7 +91,6 @@ async fn live(
         }
     });
 
-    let node_key = Arc::new(NodeKey::new(Secret::take(&mut key)));
     let now: Now = Arc::new(move || wall_clock(seat));
     let definition = platform.recovered.get().unwrap_or(&platform.definition).clone();
     let known = KnownSeats::new(&definition);

@@ -23,10 +23,11 @@ use dstack_protocol::command::CommandAnswer;
 use dstack_protocol::governance::Entry;
 use dstack_protocol::release::{Ask, Go};
 use dstack_protocol::removal::RemovalRequest;
+use dstack_protocol::renewal::{Occasion, RenewalRequest};
 use dstack_protocol::rpc::{
     PATH_PEER_APP_EPOCH, PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_CONFIRM, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO,
-    PATH_PEER_HEAD, PATH_PEER_MONO, PATH_PEER_PARTIAL, PATH_PEER_PROOFS, PATH_PEER_REMOVAL, PATH_PEER_RETIRE, PATH_PEER_UNPROVEN,
-    PATH_PEER_VIEW,
+    PATH_PEER_HEAD, PATH_PEER_MONO, PATH_PEER_OFFER, PATH_PEER_PARTIAL, PATH_PEER_PROOFS, PATH_PEER_REMOVAL, PATH_PEER_RENEW,
+    PATH_PEER_RETIRE, PATH_PEER_UNPROVEN, PATH_PEER_VIEW,
 };
 use dstack_protocol::{Refusal, RefusalCode, RootTag, Seat, Wire as _};
 use tokio::task::JoinSet;
@@ -174,6 +175,8 @@ impl Actors {
             }
             PATH_PEER_CONFIRM => sharings::answer(&self.member, self.holder.shares(), body),
             PATH_PEER_REMOVAL => self.member.sign_removal(&RemovalRequest::decode(body)?, self.keeps_share()).map(Vec::from),
+            PATH_PEER_OFFER => Ok(self.member.offer_key(Occasion::decode(body)?).await?.encode()),
+            PATH_PEER_RENEW => self.member.sign_renewal(&RenewalRequest::decode(body)?).await.map(Vec::from),
             PATH_PEER_APP_EPOCH => self.coordinator.confirm_app_epoch(body).await.map(Vec::from),
             PATH_PEER_VIEW => views()?.sign(seat, body).await.map(Vec::from),
             PATH_PEER_PROOFS => views()?.proofs_used(seat, body).await,

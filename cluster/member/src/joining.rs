@@ -90,7 +90,7 @@ async fn unless<T>(member: &Member, has_ended: impl FnMut(&Phase) -> bool, work:
 
 /// Writes what a later start must know of a node that has voted, and returns the limits of the first vote.
 fn prepare_vote(member: &Member, marker: Marker, confirmation: Confirmation) -> anyhow::Result<Abstention> {
-    member.records.keep_key()?;
+    member.records.keep_key(&member.node_key)?;
     keep_marker(member, |_| Some(marker))?;
     let Abstention { terms_to, until_index } = confirmation.abstention;
     info!(answers = confirmation.answers, terms_to, until_index, "the others confirmed this node's position");

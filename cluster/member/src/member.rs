@@ -11,7 +11,9 @@ use dstack_ledger::commands::governance::check_proposal;
 use dstack_ledger::start::{Marker, Phase};
 use dstack_ledger::{ClusterDefinition, KmsMachine, view};
 use dstack_policy::governance as quorum;
+use dstack_protocol::binding::ReportData;
 use dstack_protocol::governance::{ActionKind, Entry};
+use dstack_protocol::renewal::Offer;
 use dstack_protocol::upgrade::{Format, TooOld};
 use dstack_protocol::{Refusal, RefusalCode, Seat};
 use dstack_raft::{LeafSink, RaftConfig, RaftHandle, SnapshotCheck, Transport};
@@ -19,6 +21,7 @@ use dstack_storage::{LogStore, LogWriter};
 use dstack_threshold::node_key::NodeKey;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::known_seats::{Applied, KnownSeats, ROSTER_FILE};
 use crate::observer::{Effects, LateHeads, Observer};
@@ -92,6 +95,8 @@ pub struct Member {
     pub(crate) wait: Wait,
     pub(crate) store: Arc<LogStore>,
     pub(crate) absences: Absences,
+    /// The last offer of a signing key, with its report data and the time at which it was made.
+    pub(crate) last_offer: tokio::sync::Mutex<Option<(ReportData, Instant, Offer)>>,
     pub(crate) verifier: Arc<dyn NodeVerifier>,
     pub(crate) files: Arc<dyn Files>,
     pub(crate) records: Arc<dyn StartRecords>,
@@ -194,6 +199,7 @@ impl Member {
             wait: Wait::new()?,
             store,
             absences: Absences::default(),
+            last_offer: tokio::sync::Mutex::default(),
             verifier,
             files,
             records: parts.records,

@@ -10,6 +10,7 @@ use dstack_ledger::start::Marker;
 use dstack_protocol::ceremony::AdmitBody;
 use dstack_protocol::genesis::AllowedNode;
 use dstack_protocol::{Refusal, Seat, UnixMillis};
+use dstack_threshold::node_key::NodeKey;
 
 /// Reads the leaf at a position of the audit log, if this node has it.
 pub type ReadLeaf = Box<dyn Fn(u64) -> Option<Leaf> + Send + Sync>;
@@ -53,11 +54,12 @@ pub trait Files: Send + Sync {
 
 /// The durable records from which the next start derives its phase.
 pub trait StartRecords: Send + Sync {
-    /// Notes that the node key is about to be used, so that no later start is blank. Only the first call writes.
+    /// Seals the held keys, or notes that the node key is about to be used where nothing can be sealed, so that no later start is blank. It
+    /// writes only what has changed.
     ///
     /// # Errors
-    /// The note cannot be written; the key must not be used.
-    fn keep_key(&self) -> anyhow::Result<()>;
+    /// The file cannot be written; the newest key must not be used.
+    fn keep_key(&self, node_key: &NodeKey) -> anyhow::Result<()>;
 
     /// Replaces the marker in the sealed store.
     ///

@@ -132,9 +132,11 @@ impl TreeHeads {
     pub async fn due(&self, head: Head) {
         // A snapshot may have replaced the state since the head became due. Whoever confirmed the snapshot has not confirmed that head.
         let is_confirmed = self.phase.borrow().trusts_state() && head.size > self.log.received_size();
-        let index = self.note_own(head).filter(|_| is_confirmed);
+        let signer = self.note_own(head).filter(|_| is_confirmed);
         self.compare_with_earlier(&head);
-        let signed = index.map(|index| SignedTreeHead { head, index, sig: self.node_key.sign(&head.signed_bytes(&self.cluster_id)) });
+        let sign =
+            |(index, key)| Some(SignedTreeHead { head, index, sig: self.node_key.sign_as(&key, &head.signed_bytes(&self.cluster_id))? });
+        let signed = signer.and_then(sign);
         signed.into_iter().for_each(|signed| self.take(signed));
         let early = self.book().early.take(head.size);
         early.into_iter().for_each(|signed| self.take(signed));
@@ -164,17 +166,18 @@ impl TreeHeads {
         error!(peer_id = seat.0, "a peer has stopped on a fork");
     }
 
-    /// This node's index, once it may sign; notes the head as its own.
-    fn note_own(&self, head: Head) -> Option<NodeIndex> {
-        let key = self.node_key.public();
-        let seat = self.seat;
-        let index = read(&*self.log, |state| state.seats.get(&seat).filter(|row| row.node_key == key).map(|row| row.index)).ok().flatten();
+    /// Notes the head as this node's own. Returns its index and its key in the head's members version, if it is a signer of that.
+    fn note_own(&self, head: Head) -> Option<(NodeIndex, [u8; 32])> {
+        let signer = read(&*self.log, |state| {
+            let index = state.seats.get(&self.seat).filter(|row| row.node_key == self.node_key.public())?.index;
+            Some((index, *state.members.get(&head.members_version)?.signers.get(&index)?))
+        });
         let mut book = self.book();
         book.own.insert(head.size, head);
         while book.own.len() > KEPT_MAX {
             book.own.pop_first();
         }
-        index
+        signer.ok().flatten()
     }
 
     /// Signatures of this size may have arrived after it was applied and before this node recorded its own head.

@@ -29,7 +29,7 @@ use dstack_raft::{
     peers::{self, Peers},
 };
 use dstack_ratls::{
-    AttestVerifier, CertificateSource, CertifiedIdentity, HelloIdentity, HelloSigner as _, Limits, Now, Server,
+    AttestVerifier, CertificateSource, CertifiedIdentity, HelloIdentity, Limits, Now, Server,
     attest_verifier::TrustMaterial,
     hello::ExpectedPeer,
     peer_client::{PeerDialer, PeerLimits},
@@ -38,7 +38,6 @@ use dstack_ratls::{
 use dstack_secret::Secret;
 use dstack_storage::{EngineKind, LogStore, LogWriter, RecordKey, StoreConfig};
 use dstack_test_keys::genesis;
-use ed25519_dalek::SigningKey;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -111,8 +110,8 @@ fn now() -> Now {
     Arc::new(|| NOW)
 }
 
-fn node_key(seat: u16) -> SigningKey {
-    SigningKey::from_bytes(&[seat as u8; 32])
+fn node_key(seat: u16) -> [u8; 32] {
+    [seat as u8; 32]
 }
 
 impl World {
@@ -125,8 +124,15 @@ impl World {
 
     /// Each test has a cluster id of its own, because the port of a killed node may go to a node of another test.
     fn hello(&self, seat: u16) -> HelloIdentity {
+        self.hello_from(seat, seat)
+    }
+
+    /// The node on the machine and with the key of `origin`, which claims `seat`.
+    fn hello_from(&self, origin: u16, seat: u16) -> HelloIdentity {
         let cluster_id = ClusterId(sha256(&[self.dir.path().as_os_str().as_encoded_bytes()]));
-        HelloIdentity { cluster_id, seat: Seat(seat), signer: Arc::new(node_key(seat)) }
+        let host = Host::tdx(&format!("machine {origin}"), &self.roots).unwrap();
+        let attest = move |data| host.evidence(&Measured::executable(b"node binary"), &data, NOW).map_err(|error| error.to_string());
+        HelloIdentity::new(cluster_id, Seat(seat), node_key(origin), Arc::new(attest))
     }
 
     fn peer_verifier(&self) -> Arc<AttestVerifier> {
@@ -180,7 +186,7 @@ impl World {
             limits: Limits::default(),
             verifier_threads: 1,
             hello: self.hello(seat),
-            node_router: peers::router(raft.clone(), Arc::new(|_, peer| peer.hello.node_key == node_key(peer.hello.seat.0).node_key())),
+            node_router: peers::router(raft.clone(), Arc::new(|_, peer| peer.hello.node_key == node_key(peer.hello.seat.0))),
             client_router: axum::Router::new(),
         };
         let server = Server::bind("127.0.0.1:0".parse().unwrap(), setup).await.unwrap();
@@ -301,7 +307,7 @@ async fn three_nodes_agree_over_attested_connections() {
     assert_eq!((to, code.as_str()), (victim.seat, "raft.not-the-peer"));
 
     // Attested code that claims a member's seat with a key that was not admitted for it: it may propose, ask where the log is, and nothing else.
-    let claim = HelloIdentity { signer: Arc::new(node_key(99)), ..world.hello(liar.seat) };
+    let claim = world.hello_from(99, liar.seat);
     let dialer = PeerDialer::new(world.source(99), world.peer_verifier(), now(), claim, PeerLimits::default()).unwrap();
     let stranger = Peers::new();
     stranger.set(Seat(victim.seat), dialer.peer(victim.address, ExpectedPeer::default()));

@@ -228,6 +228,7 @@ impl AttestVerifier {
     fn expected_report_data(&self, certificate: &PeerCertificate<'_>) -> Result<[u8; 64], PeerVerifyError> {
         let beacon_pos = match certificate.binding {
             Binding::Dstack => return Ok(binding::ratls_certificate(certificate.spki)),
+            Binding::Hello { report_data } => return Ok(report_data),
             Binding::Session { beacon_pos } => beacon_pos,
         };
         let refused = PeerVerifyError::SessionNotAllowed { role: certificate.role };

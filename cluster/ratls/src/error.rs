@@ -5,8 +5,61 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::hello::HelloError;
+use dstack_protocol::{ClusterId, Seat};
+
 use crate::peer_verifier::PeerVerifyError;
+
+/// Why a HELLO is refused. The peer's fault, or a wrong address in our configuration.
+#[non_exhaustive]
+#[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
+pub enum HelloError {
+    /// The connection ended before the HELLO arrived.
+    #[error("no hello: {reason}")]
+    Missing { reason: String },
+    #[error("no hello within {waited:?}")]
+    Timeout { waited: Duration },
+    #[error("malformed hello: {reason}")]
+    Malformed { reason: String },
+    /// The HELLO names another cluster, or another lineage of this one (ADR 0044).
+    #[error("hello of cluster or lineage {got}, expected {expected}")]
+    Cluster { expected: ClusterId, got: ClusterId },
+    /// The HELLO names an invalid or unexpected seat.
+    #[error("hello of seat {got}, expected {expected}")]
+    Seat { expected: String, got: Seat },
+    /// The key is not the one that the log has for that seat.
+    #[error("hello of seat {seat} with an unexpected node key")]
+    NodeKey { seat: Seat },
+    /// The signature does not verify for this connection.
+    #[error("hello signature of seat {seat} does not verify on this connection")]
+    Signature { seat: Seat },
+    /// The evidence does not verify, or does not answer our challenge.
+    #[error("seat {seat} has not answered the challenge: {error}")]
+    Evidence { seat: Seat, error: PeerVerifyError },
+    /// This node cannot answer the peer's challenge. Our fault.
+    #[error("no evidence from this node's device: {reason}")]
+    Device { reason: String },
+    /// The TLS exporter is unavailable. Our fault.
+    #[error("tls exporter not available")]
+    Exporter,
+}
+
+impl HelloError {
+    /// Stable short name.
+    pub fn code(&self) -> &'static str {
+        match self {
+            Self::Missing { .. } => "hello.missing",
+            Self::Timeout { .. } => "hello.timeout",
+            Self::Malformed { .. } => "hello.malformed",
+            Self::Cluster { .. } => "hello.cluster",
+            Self::Seat { .. } => "hello.seat",
+            Self::NodeKey { .. } => "hello.node_key",
+            Self::Signature { .. } => "hello.signature",
+            Self::Evidence { .. } => "hello.evidence",
+            Self::Device { .. } => "hello.device",
+            Self::Exporter => "hello.exporter",
+        }
+    }
+}
 
 /// Failure to create a certificate or to open a listener. Our fault or the operator's.
 #[non_exhaustive]

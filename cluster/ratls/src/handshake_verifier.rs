@@ -48,6 +48,7 @@ pub(crate) async fn with_verdict<T>(handshake: impl Future<Output = T>) -> (T, O
 }
 
 /// Verifier for the certificates of one role.
+#[derive(Clone)]
 pub(crate) struct HandshakeVerifier {
     role: PeerRole,
     certificate_mandatory: bool,
@@ -65,6 +66,18 @@ impl HandshakeVerifier {
     ) -> Self {
         // Anonymous clients may request public data; nodes and servers must authenticate.
         Self { role, certificate_mandatory: role != PeerRole::Client, peer_verifier, pool, algorithms }
+    }
+
+    /// Verifies the evidence with which a node answers our challenge, by the rules for its certificate.
+    pub(crate) fn verify_hello(
+        &self,
+        evidence: Vec<u8>,
+        report_data: [u8; 64],
+        now: UnixMillis,
+    ) -> Result<Arc<VerifiedIdentity>, PeerVerifyError> {
+        let (peer_verifier, role, binding) = (Arc::clone(&self.peer_verifier), self.role, Binding::Hello { report_data });
+        self.pool
+            .run(move || peer_verifier.verify_peer(&PeerCertificate { role, evidence: &evidence, spki: &[], binding, not_after: now, now }))
     }
 
     fn verify(&self, end_entity: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {

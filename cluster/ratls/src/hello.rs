@@ -1,40 +1,106 @@
-//! HELLO exchange, which binds node keys to a TLS connection.
+//! HELLO exchange, which names the processes at both ends of a TLS connection, and proves that their TEEs run now.
 //!
-//! Never: checks that the log has admitted the key for the seat. The code that serves the connection does.
-//! Source: architecture.md §2.
+//! Never: checks that the log has admitted the node key for the seat. The code that serves the connection does.
+//! Source: architecture.md §2; ADR 0076.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use dstack_protocol::hello::{EXPORTER_LABEL_CLIENT, EXPORTER_LABEL_SERVER, HELLO_BYTES, Hello, signed_bytes};
+use dstack_attest::VerifiedIdentity;
+use dstack_protocol::hello::{EXPORTER_LABEL_CLIENT, EXPORTER_LABEL_SERVER, HELLO_BYTES, Hello, HelloProof, signed_bytes};
 use dstack_protocol::{ClusterId, Seat, Wire};
-use ed25519_dalek::{Signature, Signer, SigningKey, VerifyingKey};
+use dstack_secret::Secret;
+use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
 use rustls::ConnectionCommon;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::Instant;
 
-/// Signer with the node key.
-pub trait HelloSigner: Send + Sync {
-    /// The public key.
-    fn node_key(&self) -> [u8; 32];
-    /// Ed25519 over `message`.
-    fn sign(&self, message: &[u8]) -> [u8; 64];
-}
+use crate::Now;
+use crate::error::HelloError;
+use crate::handshake_verifier::HandshakeVerifier;
+use crate::peer_verifier::PeerVerifyError;
 
-impl HelloSigner for SigningKey {
-    fn node_key(&self) -> [u8; 32] {
-        self.verifying_key().to_bytes()
-    }
+/// Time for which one challenge is used. Stolen keys open new connections for at most this long.
+pub const CHALLENGE_AGE_MAX: Duration = Duration::from_secs(600);
+/// Peers for which the last answer is kept.
+const ANSWERS_MAX: usize = 64;
 
-    fn sign(&self, message: &[u8]) -> [u8; 64] {
-        Signer::sign(self, message).to_bytes()
-    }
-}
+/// Makes this node's evidence over report data. It may block.
+pub type Attest = Arc<dyn Fn([u8; 64]) -> Result<Vec<u8>, String> + Send + Sync>;
 
-/// This node's identity on node connections.
+/// This node's identity on node connections. Clones share the challenge and the answers.
 #[derive(Clone)]
 pub struct HelloIdentity {
-    pub cluster_id: ClusterId,
-    pub seat: Seat,
-    pub signer: std::sync::Arc<dyn HelloSigner>,
+    cluster_id: ClusterId,
+    seat: Seat,
+    node_key: [u8; 32],
+    attest: Attest,
+    memory: Arc<Mutex<Memory>>,
+}
+
+#[derive(Default)]
+struct Memory {
+    challenge: Option<([u8; 32], Instant)>,
+    /// The last answer to each machine. A device takes up to a second for one, and a node that starts gets many connections at once.
+    answers: BTreeMap<Vec<u8>, Arc<tokio::sync::Mutex<Option<Answer>>>>,
+}
+
+/// Evidence over a peer's challenge, with the seed of the key that it covers.
+struct Answer {
+    challenge: [u8; 32],
+    seed: Secret<32>,
+    evidence: Vec<u8>,
+}
+
+impl HelloIdentity {
+    /// `attest` must give evidence of the same machine as the node's certificates.
+    pub fn new(cluster_id: ClusterId, seat: Seat, node_key: [u8; 32], attest: Attest) -> Self {
+        Self { cluster_id, seat, node_key, attest, memory: Arc::default() }
+    }
+
+    fn hello(&self) -> Result<Hello, HelloError> {
+        let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        let (challenge, _) = match memory.challenge.filter(|(_, drawn)| drawn.elapsed() < CHALLENGE_AGE_MAX) {
+            Some(current) => current,
+            None => *memory.challenge.insert((random()?.expose(|bytes| *bytes), Instant::now())),
+        };
+        Ok(Hello { cluster_id: self.cluster_id, seat: self.seat, node_key: self.node_key, challenge })
+    }
+
+    /// Answers the challenge of `peer`. The work goes on if the connection times out, so the next one finds the evidence ready.
+    async fn prove(&self, own: Hello, peer: &VerifiedIdentity, challenge: [u8; 32], exporter: [u8; 32]) -> Result<HelloProof, HelloError> {
+        let slot = {
+            let answers = &mut self.memory.lock().unwrap_or_else(PoisonError::into_inner).answers;
+            if answers.len() >= ANSWERS_MAX {
+                answers.clear();
+            }
+            Arc::clone(answers.entry(peer.platform_identity().to_vec()).or_default())
+        };
+        // Connections wait here and not on a thread, so one machine occupies one thread however many it opens.
+        let (mut slot, attest) = (slot.lock_owned().await, Arc::clone(&self.attest));
+        let prove = move || {
+            let answer = match slot.take().filter(|last| last.challenge == challenge) {
+                Some(last) => last,
+                None => {
+                    let seed = random()?;
+                    let key = seed.expose(|seed| SigningKey::from_bytes(seed).verifying_key().to_bytes());
+                    let evidence = attest(own.report_data(&challenge, &key)).map_err(|reason| HelloError::Device { reason })?;
+                    Answer { challenge, seed, evidence }
+                }
+            };
+            let Answer { seed, evidence, .. } = slot.insert(answer);
+            let key = seed.expose(SigningKey::from_bytes);
+            let sig = key.sign(&signed_bytes(&own.cluster_id, own.seat, &exporter)).to_bytes();
+            Ok(HelloProof { key: key.verifying_key().to_bytes(), sig, evidence: evidence.clone() })
+        };
+        tokio::task::spawn_blocking(prove).await.map_err(|error| HelloError::Device { reason: error.to_string() })?
+    }
+}
+
+fn random() -> Result<Secret<32>, HelloError> {
+    Secret::try_from_fn(|bytes: &mut [u8; 32]| aws_lc_rs::rand::fill(bytes))
+        .map_err(|_| HelloError::Device { reason: "no randomness".to_owned() })
 }
 
 impl std::fmt::Debug for HelloIdentity {
@@ -43,57 +109,13 @@ impl std::fmt::Debug for HelloIdentity {
     }
 }
 
-/// A verified HELLO: the peer of this connection holds `node_key` and claims `seat`.
+/// A verified HELLO: the TEE at the other end of this connection has just stated `seat` and `node_key`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerHello {
-    /// Claimed seat, `≥ 1` and not ours.
+    /// Claimed seat, `≥ 1` and not ours. The caller must check that the peer is the machine of that seat.
     pub seat: Seat,
-    /// The authenticated key. The caller must check that the log admits it for `seat`.
+    /// The name of the process. The caller must check that the log admits it for `seat`.
     pub node_key: [u8; 32],
-}
-
-/// Why a HELLO is refused. The peer's fault, or a wrong address in our configuration.
-#[non_exhaustive]
-#[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
-pub enum HelloError {
-    /// The connection ended before the HELLO arrived.
-    #[error("no hello: {reason}")]
-    Missing { reason: String },
-    #[error("no hello within {waited:?}")]
-    Timeout { waited: Duration },
-    #[error("malformed hello: {reason}")]
-    Malformed { reason: String },
-    /// The HELLO names another cluster, or another lineage of this one (ADR 0044).
-    #[error("hello of cluster or lineage {got}, expected {expected}")]
-    Cluster { expected: ClusterId, got: ClusterId },
-    /// The HELLO names an invalid or unexpected seat.
-    #[error("hello of seat {got}, expected {expected}")]
-    Seat { expected: String, got: Seat },
-    /// The key is not the one that the log has for that seat.
-    #[error("hello of seat {seat} with an unexpected node key")]
-    NodeKey { seat: Seat },
-    /// The signature does not verify for this connection.
-    #[error("hello signature of seat {seat} does not verify on this connection")]
-    Signature { seat: Seat },
-    /// The TLS exporter is unavailable. Our fault.
-    #[error("tls exporter not available")]
-    Exporter,
-}
-
-impl HelloError {
-    /// Stable short name.
-    pub fn code(&self) -> &'static str {
-        match self {
-            Self::Missing { .. } => "hello.missing",
-            Self::Timeout { .. } => "hello.timeout",
-            Self::Malformed { .. } => "hello.malformed",
-            Self::Cluster { .. } => "hello.cluster",
-            Self::Seat { .. } => "hello.seat",
-            Self::NodeKey { .. } => "hello.node_key",
-            Self::Signature { .. } => "hello.signature",
-            Self::Exporter => "hello.exporter",
-        }
-    }
 }
 
 /// Constraints on the peer's HELLO.
@@ -128,41 +150,102 @@ pub(crate) enum Side {
     Server,
 }
 
-/// Sends our HELLO and checks theirs, both at once.
-pub(crate) async fn exchange<IO: AsyncRead + AsyncWrite + Unpin>(
-    io: &mut IO,
-    side: Side,
-    exporters: &Exporters,
-    ours: &HelloIdentity,
-    expected: ExpectedPeer,
-    timeout: Duration,
-) -> Result<PeerHello, HelloError> {
-    let (mine, theirs) = match side {
-        Side::Client => (&exporters.client, &exporters.server),
-        Side::Server => (&exporters.server, &exporters.client),
-    };
-    let hello = sign(ours, mine);
-    let exchange = async {
-        io.write_all(&hello).await?;
-        io.flush().await?;
-        let mut received = [0u8; HELLO_BYTES];
-        io.read_exact(&mut received).await?;
-        Ok::<_, std::io::Error>(received)
-    };
-    let received = tokio::time::timeout(timeout, exchange)
-        .await
-        .map_err(|_elapsed| HelloError::Timeout { waited: timeout })?
-        .map_err(|error| HelloError::Missing { reason: error.to_string() })?;
-    check(&received, ours, expected, theirs)
+/// All that one node needs for its HELLO exchanges.
+#[derive(Clone)]
+pub(crate) struct Greeter {
+    pub(crate) ours: HelloIdentity,
+    pub(crate) verifier: HandshakeVerifier,
+    pub(crate) now: Now,
+    pub(crate) timeout: Duration,
 }
 
-fn sign(ours: &HelloIdentity, exporter: &[u8; 32]) -> Vec<u8> {
-    let sig = ours.signer.sign(&signed_bytes(&ours.cluster_id, ours.seat, exporter));
-    Hello { cluster_id: ours.cluster_id, seat: ours.seat, node_key: ours.signer.node_key(), sig }.encode()
+impl Greeter {
+    /// Exchanges HELLOs and then proofs. `peer` is the identity in the peer's certificate.
+    pub(crate) async fn exchange<IO: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        io: &mut IO,
+        side: Side,
+        exporters: &Exporters,
+        peer: &VerifiedIdentity,
+        expected: ExpectedPeer,
+    ) -> Result<PeerHello, HelloError> {
+        let (mine, theirs) = match side {
+            Side::Client => (exporters.client, exporters.server),
+            Side::Server => (exporters.server, exporters.client),
+        };
+        let (mut reader, mut writer) = tokio::io::split(io);
+        let exchange = async {
+            let own = self.ours.hello()?;
+            send(&mut writer, &own.encode()).await?;
+            let hello = check_hello(&receive(&mut reader, HELLO_BYTES).await?, &own, expected)?;
+
+            let prove = async {
+                let proof = self.ours.prove(own.clone(), peer, hello.challenge, mine).await?.encode();
+                send(&mut writer, &[&u32::try_from(proof.len()).unwrap_or(u32::MAX).to_be_bytes(), proof.as_slice()].concat()).await
+            };
+            let read_proof = async {
+                let length = reader.read_u32().await.map_err(missing)? as usize;
+                if length > HelloProof::BYTES_MAX {
+                    return Err(malformed(format!("a proof of {length} bytes, the limit is {}", HelloProof::BYTES_MAX)));
+                }
+                let proof = HelloProof::decode(&receive(&mut reader, length).await?).map_err(malformed)?;
+                self.check_proof(&hello, proof, &own.challenge, &theirs, peer)
+            };
+            // The caller goes first, so that a stolen certificate alone cannot keep the listener's device busy.
+            if side == Side::Client {
+                prove.await?;
+                read_proof.await?;
+            } else {
+                read_proof.await?;
+                prove.await?;
+            }
+            Ok(PeerHello { seat: hello.seat, node_key: hello.node_key })
+        };
+        tokio::time::timeout(self.timeout, exchange).await.map_err(|_elapsed| HelloError::Timeout { waited: self.timeout })?
+    }
+
+    fn check_proof(
+        &self,
+        hello: &Hello,
+        proof: HelloProof,
+        challenge: &[u8; 32],
+        exporter: &[u8; 32],
+        peer: &VerifiedIdentity,
+    ) -> Result<(), HelloError> {
+        check_signature(hello, &proof, exporter)?;
+        let refused = |error| HelloError::Evidence { seat: hello.seat, error };
+        let report_data = hello.report_data(challenge, &proof.key);
+        let proved = self.verifier.verify_hello(proof.evidence, report_data, (self.now)()).map_err(refused)?;
+
+        // All later checks are about the certificate. Whoever stole it could otherwise answer the challenge on a machine of their own.
+        if (proved.platform_identity(), proved.device_id()) != (peer.platform_identity(), peer.device_id()) {
+            return Err(refused(PeerVerifyError::NotAccepted { reason: "evidence of another machine than the certificate's".to_owned() }));
+        }
+        Ok(())
+    }
 }
 
-fn check(received: &[u8], ours: &HelloIdentity, expected: ExpectedPeer, exporter: &[u8; 32]) -> Result<PeerHello, HelloError> {
-    let hello = Hello::decode(received).map_err(|error| HelloError::Malformed { reason: error.to_string() })?;
+fn missing(error: std::io::Error) -> HelloError {
+    HelloError::Missing { reason: error.to_string() }
+}
+
+fn malformed(reason: impl ToString) -> HelloError {
+    HelloError::Malformed { reason: reason.to_string() }
+}
+
+async fn send(io: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<(), HelloError> {
+    io.write_all(bytes).await.map_err(missing)?;
+    io.flush().await.map_err(missing)
+}
+
+async fn receive(io: &mut (impl AsyncRead + Unpin), length: usize) -> Result<Vec<u8>, HelloError> {
+    let mut bytes = vec![0; length];
+    io.read_exact(&mut bytes).await.map_err(missing)?;
+    Ok(bytes)
+}
+
+fn check_hello(received: &[u8], ours: &Hello, expected: ExpectedPeer) -> Result<Hello, HelloError> {
+    let hello = Hello::decode(received).map_err(malformed)?;
     if hello.cluster_id != ours.cluster_id {
         return Err(HelloError::Cluster { expected: ours.cluster_id, got: hello.cluster_id });
     }
@@ -176,96 +259,51 @@ fn check(received: &[u8], ours: &HelloIdentity, expected: ExpectedPeer, exporter
     if expected.node_key.is_some_and(|key| key != hello.node_key) {
         return Err(HelloError::NodeKey { seat: hello.seat });
     }
-    // Strict: canonical encodings, no key of small order (threshold.md §0, Sign).
-    let bad_signature = HelloError::Signature { seat: hello.seat };
-    let key = VerifyingKey::from_bytes(&hello.node_key).map_err(|_error| bad_signature.clone())?;
+    Ok(hello)
+}
+
+/// Checks that the proof was made for this connection and this direction.
+fn check_signature(hello: &Hello, proof: &HelloProof, exporter: &[u8; 32]) -> Result<(), HelloError> {
     let message = signed_bytes(&hello.cluster_id, hello.seat, exporter);
-    key.verify_strict(&message, &Signature::from_bytes(&hello.sig)).map_err(|_error| bad_signature)?;
-    Ok(PeerHello { seat: hello.seat, node_key: hello.node_key })
+    // Strict: canonical encodings, no key of small order (threshold.md §0, Sign).
+    let verified = VerifyingKey::from_bytes(&proof.key).and_then(|key| key.verify_strict(&message, &Signature::from_bytes(&proof.sig)));
+    verified.map_err(|_error| HelloError::Signature { seat: hello.seat })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
 
-    const EXPORTERS: Exporters = Exporters { client: [1; 32], server: [2; 32] };
-
-    fn node(cluster: u8, seat: u16) -> HelloIdentity {
-        HelloIdentity {
-            cluster_id: ClusterId([cluster; 32]),
-            seat: Seat(seat),
-            signer: Arc::new(SigningKey::from_bytes(&[seat as u8 + 1; 32])),
-        }
+    fn hello(seat: u16) -> Hello {
+        Hello { cluster_id: ClusterId([9; 32]), seat: Seat(seat), node_key: [3; 32], challenge: [4; 32] }
     }
 
-    async fn meet(
-        client: HelloIdentity,
-        expected: ExpectedPeer,
-        server: HelloIdentity,
-        seen_by_client: Exporters,
-    ) -> (Result<PeerHello, HelloError>, Result<PeerHello, HelloError>) {
-        let (mut a, mut b) = tokio::io::duplex(1024);
-        let wait = Duration::from_secs(1);
-        tokio::join!(
-            exchange(&mut a, Side::Client, &seen_by_client, &client, expected, wait),
-            exchange(&mut b, Side::Server, &EXPORTERS, &server, ExpectedPeer::default(), wait),
-        )
+    #[test]
+    fn seat_0_and_the_own_seat_are_refused() {
+        let code = |seat| check_hello(&hello(seat).encode(), &hello(1), ExpectedPeer::default()).err().map(|error| error.code());
+        assert_eq!([0, 1, 2].map(code), [Some("hello.seat"), Some("hello.seat"), None]);
     }
 
-    #[tokio::test]
-    async fn both_sides_learn_seat_and_key() {
-        let expected = ExpectedPeer { seat: Some(Seat(2)), node_key: Some(node(9, 2).signer.node_key()) };
-        let (at_client, at_server) = meet(node(9, 1), expected, node(9, 2), EXPORTERS).await;
-        assert_eq!(at_client, Ok(PeerHello { seat: Seat(2), node_key: node(9, 2).signer.node_key() }));
-        assert_eq!(at_server, Ok(PeerHello { seat: Seat(1), node_key: node(9, 1).signer.node_key() }));
+    #[test]
+    fn signatures_of_another_connection_and_weak_keys_are_refused() {
+        let key = SigningKey::from_bytes(&[5; 32]);
+        let sig = key.sign(&signed_bytes(&ClusterId([9; 32]), Seat(2), &[1; 32])).to_bytes();
+        let proof = HelloProof { key: key.verifying_key().to_bytes(), sig, evidence: Vec::new() };
+        assert_eq!(check_signature(&hello(2), &proof, &[1; 32]), Ok(()));
+        assert_eq!(check_signature(&hello(2), &proof, &[2; 32]), Err(HelloError::Signature { seat: Seat(2) }));
+
+        // Under the identity as key, (R = identity, s = 0) satisfies the bare equation for any message.
+        let weak =
+            HelloProof { key: std::array::from_fn(|at| u8::from(at == 0)), sig: std::array::from_fn(|at| u8::from(at == 0)), ..proof };
+        assert_eq!(check_signature(&hello(2), &weak, &[1; 32]), Err(HelloError::Signature { seat: Seat(2) }));
     }
 
-    #[tokio::test]
-    async fn another_cluster_is_refused_by_both() {
-        let (at_client, at_server) = meet(node(8, 1), ExpectedPeer::default(), node(9, 2), EXPORTERS).await;
-        assert_eq!(at_client.unwrap_err().code(), "hello.cluster");
-        assert_eq!(at_server.unwrap_err().code(), "hello.cluster");
-    }
-
-    #[tokio::test]
-    async fn wrong_seats_and_keys_are_refused() {
-        let other_seat = ExpectedPeer { seat: Some(Seat(3)), node_key: None };
-        assert_eq!(meet(node(9, 1), other_seat, node(9, 2), EXPORTERS).await.0.unwrap_err().code(), "hello.seat");
-        let other_key = ExpectedPeer { seat: Some(Seat(2)), node_key: Some([0; 32]) };
-        assert_eq!(meet(node(9, 1), other_key, node(9, 2), EXPORTERS).await.0.unwrap_err().code(), "hello.node_key");
-        assert_eq!(meet(node(9, 2), ExpectedPeer::default(), node(9, 2), EXPORTERS).await.1.unwrap_err().code(), "hello.seat");
-        assert_eq!(meet(node(9, 0), ExpectedPeer::default(), node(9, 2), EXPORTERS).await.1.unwrap_err().code(), "hello.seat");
-    }
-
-    #[tokio::test]
-    async fn signatures_of_another_connection_or_direction_are_refused() {
-        let other = Exporters { client: [7; 32], server: [8; 32] };
-        let (at_client, at_server) = meet(node(9, 1), ExpectedPeer::default(), node(9, 2), other).await;
-        assert_eq!(at_client.unwrap_err().code(), "hello.signature");
-        assert_eq!(at_server.unwrap_err().code(), "hello.signature");
-        // A HELLO reflected to its sender: right connection, wrong label.
-        let reflected = sign(&node(9, 2), &EXPORTERS.client);
-        assert_eq!(check(&reflected, &node(9, 1), ExpectedPeer::default(), &EXPORTERS.server).unwrap_err().code(), "hello.signature");
-    }
-
-    #[tokio::test]
-    async fn every_flipped_bit_is_refused() {
-        let hello = sign(&node(9, 2), &EXPORTERS.server);
-        assert!(check(&hello, &node(9, 1), ExpectedPeer::default(), &EXPORTERS.server).is_ok());
-        for bit in 0..hello.len() * 8 {
-            let mut changed = hello.clone();
-            changed[bit / 8] ^= 1 << (bit % 8);
-            assert!(check(&changed, &node(9, 1), ExpectedPeer::default(), &EXPORTERS.server).is_err(), "bit {bit}");
-        }
-    }
-
-    #[tokio::test]
-    async fn silence_times_out() {
-        let (mut a, _b) = tokio::io::duplex(1024);
-        let wait = Duration::from_millis(50);
-        let outcome = exchange(&mut a, Side::Client, &EXPORTERS, &node(9, 1), ExpectedPeer::default(), wait).await;
-        assert_eq!(outcome, Err(HelloError::Timeout { waited: wait }));
+    #[test]
+    fn evidence_covers_all_that_a_hello_states_and_the_peers_challenge() {
+        let others = [Hello { cluster_id: ClusterId([8; 32]), ..hello(2) }, hello(3), Hello { node_key: [0; 32], ..hello(2) }];
+        let all = others.map(|other| other.report_data(&[1; 32], &[2; 32]));
+        let all =
+            all.into_iter().chain([([0; 32], [2; 32]), ([1; 32], [0; 32])].map(|(challenge, key)| hello(2).report_data(&challenge, &key)));
+        assert!(all.into_iter().all(|data| data != hello(2).report_data(&[1; 32], &[2; 32])));
     }
 }

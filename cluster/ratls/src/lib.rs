@@ -5,7 +5,7 @@
 //!
 //! - [`certificate`], [`certificate_key`], [`certificate_source`]: our own certificates and their rotation.
 //! - [`peer_certificate`], [`peer_verifier`], [`attest_verifier`]: parsing and verification of a peer's certificate.
-//! - [`hello`]: authentication of the node key on a node connection.
+//! - [`hello`]: the names of the processes on a node connection, and fresh evidence of both.
 //! - [`server`], [`dstack_server`], [`plain`], [`limits`], [`proxy_protocol`]: listeners that withstand floods.
 //! - [`peer_client`], [`client`], [`http_client`], [`probe`]: outgoing connections.
 //! - [`prpc`], [`prpc_client`]: server and client side of dstack's RPC protocol.
@@ -55,7 +55,7 @@ pub use attest_verifier::AttestVerifier;
 pub use certificate::CertifiedIdentity;
 pub use certificate_source::CertificateSource;
 pub use error::{PeerError, RatlsError};
-pub use hello::{HelloIdentity, HelloSigner, PeerHello};
+pub use hello::{HelloIdentity, PeerHello};
 pub use limits::Limits;
 pub use peer_certificate::{Binding, PeerCertificate, PeerRole};
 pub use peer_verifier::{PeerVerifier, PeerVerifyError};

@@ -37,6 +37,11 @@ pub enum Binding {
         /// Leaf number of the beacon, from the subject's serialNumber.
         beacon_pos: u64,
     },
+    /// The answer to our challenge on a node connection, which is in no certificate.
+    Hello {
+        /// See [`dstack_protocol::hello::Hello::report_data`].
+        report_data: [u8; 64],
+    },
 }
 
 /// A peer's parsed certificate, as input to evidence verification.

@@ -23,10 +23,10 @@ use tokio::time::Instant;
 
 use crate::certificate_source::CertificateSource;
 use crate::dial::{Fault, Watched};
-use crate::error::{PeerError, RatlsError};
+use crate::error::{HelloError, PeerError, RatlsError};
 use crate::guarded_pool::GuardedPool;
 use crate::handshake_verifier::HandshakeVerifier;
-use crate::hello::{ExpectedPeer, Exporters, HelloError, HelloIdentity, PeerHello, Side, exchange};
+use crate::hello::{ExpectedPeer, Exporters, Greeter, HelloIdentity, PeerHello, Side};
 use crate::http_client::{BodyError, read_body};
 use crate::peer_certificate::PeerRole;
 use crate::peer_verifier::{PeerVerifier, PeerVerifyError};
@@ -36,7 +36,7 @@ use crate::{ALPN_NODE, Now, dial, metrics, tls, trace_context};
 #[derive(Clone)]
 pub struct PeerDialer {
     tls: Arc<ClientConfig>,
-    hello: HelloIdentity,
+    greeter: Greeter,
     limits: PeerLimits,
     lookup: Lookup,
     check: PeerCheck,
@@ -101,8 +101,9 @@ impl PeerDialer {
         let provider = tls::provider();
         let verifier =
             HandshakeVerifier::new(PeerRole::Node, peer_verifier, GuardedPool::start(1)?, provider.signature_verification_algorithms);
+        let greeter = Greeter { ours: hello, verifier: verifier.clone(), now: Arc::clone(&now), timeout: limits.connect_timeout };
         let tls = tls::client_config(&provider, &now, Some(source), verifier, &[ALPN_NODE])?;
-        Ok(Self { tls, hello, limits, lookup: system_lookup(), check: Arc::new(|_, _| Ok(())) })
+        Ok(Self { tls, greeter, limits, lookup: system_lookup(), check: Arc::new(|_, _| Ok(())) })
     }
 
     /// Replaces the name resolver.
@@ -134,7 +135,7 @@ impl PeerDialer {
 
 impl std::fmt::Debug for PeerDialer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PeerDialer").field("hello", &self.hello).finish_non_exhaustive()
+        f.debug_struct("PeerDialer").field("hello", &self.greeter.ours).finish_non_exhaustive()
     }
 }
 
@@ -168,6 +169,8 @@ struct Connection {
     hello: PeerHello,
     identity: Arc<VerifiedIdentity>,
     since: Instant,
+    /// Whether a successor was dialled.
+    has_successor: bool,
 }
 
 impl PeerClient {
@@ -262,12 +265,17 @@ impl PeerClient {
     /// The open connection, or a new one. Callers wait for the one that is being opened; while the peer is known to be
     /// down they get its error at once.
     async fn connection(&self) -> Result<Connection, PeerError> {
-        let state = Arc::clone(&self.state).lock_owned().await;
-        if let State::Up(connection) = &*state
+        let mut state = Arc::clone(&self.state).lock_owned().await;
+        if let State::Up(connection) = &mut *state
             && !connection.requests.is_closed()
             && connection.since.elapsed() < self.dialer.limits.age_max
             && (self.dialer.check)(self.expected.seat, &connection.identity).is_ok()
         {
+            // A new connection waits for the devices of both nodes, and heartbeats must not wait with it.
+            let is_ending = connection.since.elapsed() > self.dialer.limits.age_max / 10 * 9;
+            if is_ending && !std::mem::replace(&mut connection.has_successor, true) {
+                tokio::spawn(self.clone().replace());
+            }
             return Ok(connection.clone());
         }
         let mut pause = self.dialer.limits.backoff_min;
@@ -280,6 +288,13 @@ impl PeerClient {
         // A separate task opens the connection. Otherwise callers with short timeouts would cancel every attempt.
         let opening = tokio::spawn(self.clone().reopen(state, pause));
         opening.await.unwrap_or_else(|error| Err(self.unresolved(error)))
+    }
+
+    /// Replaces a connection that is still in use. If that fails, the first request after its end tries again.
+    async fn replace(self) {
+        if let Ok(connection) = self.open().await {
+            *self.state.lock().await = State::Up(connection);
+        }
     }
 
     async fn reopen(self, mut state: OwnedMutexGuard<State>, pause: Duration) -> Result<Connection, PeerError> {
@@ -349,9 +364,7 @@ impl PeerClient {
             return Err(PeerError::Protocol { address, reason: "does not speak the node protocol".to_owned() });
         }
         let hello = match Exporters::of(stream.get_ref().1) {
-            Ok(exporters) => {
-                exchange(&mut stream, Side::Client, &exporters, &self.dialer.hello, self.expected, limits.connect_timeout).await
-            }
+            Ok(exporters) => self.dialer.greeter.exchange(&mut stream, Side::Client, &exporters, &verdict.identity, self.expected).await,
             Err(error) => Err(error),
         };
         let hello = hello.map_err(|error| match error {
@@ -377,7 +390,7 @@ impl PeerClient {
                 tracing::debug!(%address, reason = %error, "connection to node ended");
             }
         });
-        Ok(Connection { requests, fault, address, hello, identity: verdict.identity, since: Instant::now() })
+        Ok(Connection { requests, fault, address, hello, identity: verdict.identity, since: Instant::now(), has_successor: false })
     }
 }
 

@@ -25,7 +25,7 @@ use crate::certificate_source::CertificateSource;
 use crate::error::RatlsError;
 use crate::guarded_pool::GuardedPool;
 use crate::handshake_verifier::{HandshakeVerifier, Verdict, with_verdict};
-use crate::hello::{ExpectedPeer, Exporters, HelloIdentity, PeerHello, Side, exchange};
+use crate::hello::{ExpectedPeer, Exporters, Greeter, HelloIdentity, PeerHello, Side};
 use crate::http_server::{self, End, Stamp, Version};
 use crate::limits::Limits;
 use crate::peer_certificate::{Binding, PeerRole};
@@ -85,7 +85,7 @@ pub struct Server {
 struct Shared {
     admission: Arc<Admission>,
     limits: Limits,
-    hello: HelloIdentity,
+    greeter: Greeter,
     node_tls: Arc<ServerConfig>,
     client_tls: Arc<ServerConfig>,
     node_router: Router,
@@ -136,10 +136,11 @@ impl Server {
         let algorithms = provider.signature_verification_algorithms;
         let node_verifier = HandshakeVerifier::new(PeerRole::Node, node_verifier, Arc::clone(&pool), algorithms);
         let client_verifier = HandshakeVerifier::new(PeerRole::Client, client_verifier, pool, algorithms);
+        let greeter = Greeter { ours: hello, verifier: node_verifier.clone(), now: Arc::clone(&now), timeout: limits.hello_timeout };
         let node_tls = tls::server_config(&provider, &now, Arc::clone(&source), node_verifier, &[ALPN_NODE])?;
         let client_tls = tls::server_config(&provider, &now, source, client_verifier, &[b"h2", b"http/1.1"])?;
         let admission = Admission::new(limits.clone());
-        Ok(Self { listener, shared: Arc::new(Shared { admission, limits, hello, node_tls, client_tls, node_router, client_router }) })
+        Ok(Self { listener, shared: Arc::new(Shared { admission, limits, greeter, node_tls, client_tls, node_router, client_router }) })
     }
 
     pub fn local_address(&self) -> std::io::Result<SocketAddr> {
@@ -194,9 +195,7 @@ impl Shared {
 
     async fn serve_node(&self, mut stream: TlsStream<TcpStream>, address: SocketAddr, verdict: Verdict, mut slot: Slot, end: End) {
         let hello = match Exporters::of(stream.get_ref().1) {
-            Ok(exporters) => {
-                exchange(&mut stream, Side::Server, &exporters, &self.hello, ExpectedPeer::default(), self.limits.hello_timeout).await
-            }
+            Ok(exporters) => self.greeter.exchange(&mut stream, Side::Server, &exporters, &verdict.identity, ExpectedPeer::default()).await,
             Err(error) => Err(error),
         };
         let hello = match hello {
@@ -231,7 +230,7 @@ impl Shared {
             evidence,
             spki,
             session: match binding {
-                Binding::Dstack => None,
+                Binding::Dstack | Binding::Hello { .. } => None,
                 Binding::Session { beacon_pos } => Some(beacon_pos),
             },
         });

@@ -181,7 +181,7 @@ impl LogVerifier {
     /// Whether the node with this index, among the signers after the last record, has signed `message`.
     #[must_use]
     pub fn has_signed(&self, index: NodeIndex, message: &[u8], signature: &[u8; 64]) -> bool {
-        self.history.as_ref().is_some_and(|history| history.verify(index, message, signature).is_ok())
+        self.history.as_ref().is_some_and(|history| history.verify_with_grace(self.log_time, index, message, signature).is_ok())
     }
 
     /// Verifies the next record, and its body if available.
@@ -227,7 +227,8 @@ impl LogVerifier {
             (RecordKind::Genesis, body) if is_genesis => self.genesis(pos, applied, body)?,
             (RecordKind::Admission, Some(body)) if applied => self.history(pos)?.admission(pos, body)?,
             (RecordKind::Retirement, Some(body)) if applied => self.history(pos)?.retirement(pos, body)?,
-            (RecordKind::Admission | RecordKind::Retirement, None) => self.admissions_missing |= applied,
+            (RecordKind::Renewal, Some(body)) if applied => self.history(pos)?.renewal(pos, log_time, body)?,
+            (RecordKind::Admission | RecordKind::Retirement | RecordKind::Renewal, None) => self.admissions_missing |= applied,
             (RecordKind::Intent, Some(body)) if applied => self.intent(pos, body)?,
             (RecordKind::Intent, Some(body)) => self.refused_intent(body),
             (RecordKind::Coordinator, body) => self.coordinator(pos, body)?,
@@ -345,8 +346,8 @@ impl LogVerifier {
         };
         let batch = BatchSignature::decode(body).map_err(|source| AuditError::Undecodable { pos, source })?;
         if !self.admissions_missing {
-            let signed = batch.signed_bytes(&self.cluster_id);
-            self.history(pos)?.verify(batch.coordinator, &signed, &batch.sig)?;
+            let (signed, log_time) = (batch.signed_bytes(&self.cluster_id), self.log_time);
+            self.history(pos)?.verify_with_grace(log_time, batch.coordinator, &signed, &batch.sig)?;
         }
         self.batch = Batch::SignedBy(batch.coordinator, batch.named.into_iter().map(|named| named.intent_id).collect());
         Ok(())

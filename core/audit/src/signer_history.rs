@@ -1,4 +1,5 @@
-//! History of signer sets: which nodes could sign heads at each log size, derived from the records of admissions and retirements.
+//! History of signer sets: which nodes could sign heads at each log size, derived from the records of admissions, renewals and
+//! retirements.
 //!
 //! It counts Admit and Vouch messages by the same rules as `apply`. Never: verifies evidence or reads a roster; the nodes that signed a
 //! Vouch or a retirement did so.
@@ -9,8 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use dstack_protocol::ceremony::{AdmitBody, Message, MessageKind};
 use dstack_protocol::codec::sha256;
 use dstack_protocol::genesis::Genesis;
+use dstack_protocol::renewal::{GRACE_MS, Renewal};
 use dstack_protocol::roster::Retirement;
-use dstack_protocol::{ClusterId, NodeIndex, Seat, Wire};
+use dstack_protocol::{ClusterId, NodeIndex, Seat, UnixMillis, Wire};
 
 use crate::error::AuditError;
 use crate::signers::SignerSet;
@@ -39,6 +41,8 @@ pub struct SignerHistory {
     /// Keyed by the hash of the Admit, because a seat can have several pending ones.
     pending: BTreeMap<[u8; 32], Pending>,
     admitted: BTreeMap<Seat, (NodeIndex, [u8; 32])>,
+    /// The keys that recent renewals have replaced, with the log time of that.
+    replaced: Vec<(UnixMillis, NodeIndex, [u8; 32])>,
     /// Host identity of the node that each seat admitted last.
     hosts: BTreeMap<Seat, [u8; 32]>,
     /// Signer sets by `members_version`, each with the log size from which it is in force.
@@ -65,6 +69,7 @@ impl SignerHistory {
             faulty: genesis.f,
             pending: BTreeMap::new(),
             admitted: BTreeMap::new(),
+            replaced: Vec::new(),
             hosts: BTreeMap::new(),
             versions: Vec::new(),
             indices_used,
@@ -111,6 +116,43 @@ impl SignerHistory {
             }
         }
         Err(last)
+    }
+
+    /// As [`Self::verify`], for a command that may have been under way during a renewal.
+    ///
+    /// # Errors
+    /// As [`Self::verify`].
+    pub fn verify_with_grace(
+        &self,
+        log_time: UnixMillis,
+        index: NodeIndex,
+        message: &[u8],
+        signature: &[u8; 64],
+    ) -> Result<(), AuditError> {
+        self.verify(index, message, signature).or_else(|error| {
+            let mut keys = self.replaced.iter().filter(|(at, of, _)| *of == index && log_time.since(*at) <= GRACE_MS);
+            let has_signed = |key| SignerSet::new(0, 0, [(index, key)]).and_then(|set| set.verify(index, message, signature)).is_ok();
+            if keys.any(|(_, _, key)| has_signed(*key)) { Ok(()) } else { Err(error) }
+        })
+    }
+
+    /// Applies the body of the renewal record at `pos`.
+    ///
+    /// # Errors
+    /// [`AuditError::LogRule`] or [`AuditError::Undecodable`] for this record, or an error of [`SignerSet::renewed`].
+    pub fn renewal(&mut self, pos: u64, log_time: UnixMillis, body: &[u8]) -> Result<(), AuditError> {
+        let renewal = Renewal::decode(body).map_err(|source| AuditError::Undecodable { pos, source })?;
+        let signers = self.current().ok_or(AuditError::LogRule { pos, rule: "a renewal follows the first admissions" })?;
+        signers.renewed(&self.cluster_id, self.faulty, &renewal)?;
+
+        self.replaced.retain(|(at, ..)| log_time.since(*at) <= GRACE_MS);
+        for (index, key) in self.admitted.values_mut() {
+            if let Some(next) = renewal.keys.get(index) {
+                self.replaced.push((log_time, *index, std::mem::replace(key, *next)));
+            }
+        }
+        self.pending.values_mut().for_each(|pending| pending.vouched.clear());
+        self.begin_version(pos)
     }
 
     /// Applies the body of the admission record at `pos`.

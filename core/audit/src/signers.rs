@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dstack_protocol::log::{CosignedTreeHead, Head, SignedTreeHead};
+use dstack_protocol::renewal::Renewal;
 use dstack_protocol::roster::Retirement;
 use dstack_protocol::{ClusterId, NodeIndex};
 use ed25519_dalek::{Signature, VerifyingKey};
@@ -104,14 +105,31 @@ impl SignerSet {
     /// # Errors
     /// [`AuditError::OtherMembers`], [`AuditError::BelowQuorum`], or an error of [`SignerSet::verify`].
     pub fn verify_retirement(&self, cluster_id: &ClusterId, retirement: &Retirement) -> Result<(), AuditError> {
-        if retirement.members_version != self.members_version {
-            return Err(AuditError::OtherMembers { need: self.members_version, have: retirement.members_version });
+        self.verify_quorum(retirement.members_version, &retirement.signed_bytes(cluster_id), &retirement.signatures)
+    }
+
+    /// Verifies that a quorum of this set has signed `renewal`, and returns the next set.
+    ///
+    /// # Errors
+    /// As [`Self::verify_retirement`]; [`AuditError::UnknownSigner`] or an error of [`Self::new`] for its keys.
+    pub fn renewed(&self, cluster_id: &ClusterId, faulty: u16, renewal: &Renewal) -> Result<Self, AuditError> {
+        let members_version = renewal.occasion.members_version;
+        self.verify_quorum(members_version, &renewal.signed_bytes(cluster_id), &renewal.signatures)?;
+        if let Some(index) = renewal.keys.keys().copied().find(|index| !self.keys.contains_key(index)) {
+            return Err(AuditError::UnknownSigner { index, members_version });
         }
-        if retirement.signatures.len() < self.quorum {
-            return Err(AuditError::BelowQuorum { need: self.quorum, have: retirement.signatures.len(), bad: Vec::new() });
+        let keys = self.keys.iter().map(|(index, key)| (*index, renewal.keys.get(index).copied().unwrap_or(key.to_bytes())));
+        Self::new(members_version.saturating_add(1), faulty, keys)
+    }
+
+    fn verify_quorum(&self, members_version: u64, message: &[u8], signatures: &BTreeMap<NodeIndex, [u8; 64]>) -> Result<(), AuditError> {
+        if members_version != self.members_version {
+            return Err(AuditError::OtherMembers { need: self.members_version, have: members_version });
         }
-        let message = retirement.signed_bytes(cluster_id);
-        retirement.signatures.iter().try_for_each(|(index, signature)| self.verify(*index, &message, signature))
+        if signatures.len() < self.quorum {
+            return Err(AuditError::BelowQuorum { need: self.quorum, have: signatures.len(), bad: Vec::new() });
+        }
+        signatures.iter().try_for_each(|(index, signature)| self.verify(*index, message, signature))
     }
 
     /// The cosigned tree head with these already verified signatures. The error is their number, if it is below the quorum.

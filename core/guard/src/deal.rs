@@ -11,12 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dstack_ledger::commands::{ceremony, epochs};
-use dstack_ledger::runs::Replay;
+use dstack_ledger::runs::{Replay, check_signature};
 use dstack_ledger::view;
 use dstack_protocol::binding::{self, JoinBinding, ReportData};
-use dstack_protocol::ceremony::{CeremonyKind, JoinBody, Open};
+use dstack_protocol::ceremony::{CeremonyKind, JoinBody, MessageKind, Open};
 use dstack_protocol::state::{AttemptRow, State};
 use dstack_protocol::{ClusterId, Generation, NodeIndex, Refusal, RefusalCode, RootTag, Seat, Wire as _};
+use dstack_threshold::dkg::RootRun;
 
 use crate::memory::{Guard, Scope, Sharings};
 
@@ -93,6 +94,33 @@ impl DealPermit {
     }
 }
 
+/// The dealers of `run` whose Deals a forger of the state may have written or altered. A holder neither accepts nor accuses such a Deal,
+/// because a complaint publishes the key of a sub-share.
+///
+/// `own` is this node's index, with the Deal that it has made in a key generation. Its part of the new root is what keeps that root secret.
+pub fn doubtful_dealers(
+    state: &State,
+    cluster_id: &ClusterId,
+    attempt: &AttemptRow,
+    run: &RootRun,
+    own: (NodeIndex, Option<&[u8]>),
+) -> Vec<NodeIndex> {
+    let deal_of =
+        |dealer| attempt.messages.iter().find(|deal| (deal.kind, deal.index, deal.inst) == (MessageKind::Deal, dealer, run.inst()));
+    // The operators have signed the keys of the present custodians.
+    let is_of_custodian = |dealer: NodeIndex| {
+        let is_signed = deal_of(dealer).is_some_and(|deal| check_signature(state, cluster_id, attempt, deal).is_ok());
+        dealer.is_custodian() && attempt.custodians == view::custodians(state) && is_signed
+    };
+    let mut doubtful: Vec<NodeIndex> = run.unproven_dealers().into_iter().filter(|dealer| !is_of_custodian(*dealer)).collect();
+
+    let (index, own_deal) = own;
+    if attempt.open.what == CeremonyKind::Dkg && deal_of(index).is_some_and(|logged| Some(logged.body.as_slice()) != own_deal) {
+        doubtful.push(index);
+    }
+    doubtful
+}
+
 fn refuse<T>(expected: &str) -> Result<T, Refusal> {
     Err(Refusal::new(RefusalCode::OutOfOrder, expected, "an attempt without"))
 }
@@ -143,7 +171,7 @@ impl Guard {
         check_recipients(state, cluster_id, attempt, verified)?;
         let mut in_force = BTreeMap::new();
         match attempt.open.what {
-            // Only `t` holders of the trusted sharings can have dealt shares that fit them.
+            // Each Deal proves the knowledge of a share of the trusted sharings, unless it is among the `doubtful_dealers`.
             CeremonyKind::Reshare => self.check_sources(state, attempt)?,
 
             // This node deals too. Nothing but the challenge shows that the other shares go to nodes that are alive.

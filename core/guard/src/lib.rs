@@ -31,7 +31,7 @@ mod partial;
 mod signature;
 
 pub use confirmation::{Confirmation, ConfirmationPermit, Position};
-pub use deal::{Challenge, DealPermit, Recipient, VerifiedJoins, join_report_data};
+pub use deal::{Challenge, DealPermit, Recipient, VerifiedJoins, doubtful_dealers, join_report_data};
 pub use erasure::ErasurePermit;
 pub use memory::{Guard, Sharings};
 pub use partial::PartialPermit;

@@ -74,7 +74,10 @@ impl Missing {
         // A seat that the operators removed may get shares until its successor is admitted, so neither step may be undone.
         let is_retired = |seat| state.seating.retired.contains_key(seat);
         let keeps_successors = seen.seats.keys().all(|seat| state.seats.contains_key(seat) || is_retired(seat));
-        if !keeps_successors || !seen.seating.retired.keys().all(is_retired) {
+        // One node and the hosts can found another log with a blank process, and so own its signers.
+        let [our_founders, their_founders] = [seen, state].map(|state| state.members.get(&0));
+        let has_other_founders = !seen.roots.is_empty() && our_founders.is_some() && our_founders != their_founders;
+        if has_other_founders || !keeps_successors || !seen.seating.retired.keys().all(is_retired) {
             objects.insert(Object::Roster);
         }
         Self { objects, keys: history::lost_keys(seen, state) }

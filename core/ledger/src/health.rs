@@ -8,11 +8,13 @@ use dstack_protocol::limits::{EPOCHS_KEPT_MAX, REFRESH_EVERY_MS};
 use dstack_protocol::state::State;
 use dstack_protocol::{NodeIndex, Seat};
 
-use crate::commands::{backup, epochs, old_shares, upgrade};
+use crate::commands::{backup, epochs, old_shares, renewal, upgrade};
 use crate::{planner, seating, view};
 
 /// Age of an epoch at which its refresh counts as overdue, ms. The extra hour covers the maintenance of a host.
 const OVERDUE_MS: u64 = REFRESH_EVERY_MS + 3_600_000;
+/// Age of an epoch at which the renewal of its signing keys counts as overdue, ms.
+const RENEWAL_OVERDUE_MS: u64 = 3_600_000;
 /// Age at which the proofs of the custodians count as overdue, ms.
 const PROOFS_OVERDUE_MS: u64 = 90 * 86_400_000;
 
@@ -102,7 +104,10 @@ impl Alarm {
             Self::NoMargin => attendance.margin(state).is_some_and(|margin| margin <= 0),
             Self::OldSharesKept => epochs::kept(state) >= EPOCHS_KEPT_MAX,
             Self::OldSharesSuffice => old_shares::overdue(state).any(old_shares::suffice),
-            Self::RefreshOverdue => epoch_age_ms(state).is_some_and(|age| age >= OVERDUE_MS),
+            Self::RefreshOverdue => {
+                let overdue_ms = if renewal::due(state).is_empty() { OVERDUE_MS } else { RENEWAL_OVERDUE_MS };
+                epoch_age_ms(state).is_some_and(|age| age >= overdue_ms)
+            }
             Self::BackupUnproved => {
                 let proved_at = backup::current(state).and_then(backup::proved_at);
                 view::custodians(state).is_some() && proved_at.is_none_or(|at| state.log_time.since(at) >= PROOFS_OVERDUE_MS)
@@ -136,7 +141,7 @@ impl Alarm {
             Self::NoMargin => "no share holder is to spare; stop no node, and start those that are down unless they are revoked",
             Self::OldSharesKept => "old shares cannot be erased, and refreshes have stopped; see the nodes in resharing.not_live",
             Self::OldSharesSuffice => "t holders of a past epoch have not reported an erasure; end their VMs, or replace the roots",
-            Self::RefreshOverdue => "the daily refresh has not happened; it needs t + 1 nodes, see resharing.failing",
+            Self::RefreshOverdue => "the daily refresh of shares and keys is not complete; see resharing.failing and the leader's log",
             Self::BackupUnproved => "too few custodians have proved their package within 90 days; they run `dstack custodian prove`",
             Self::JoinStalled => "a new seat is still empty; read the log of its node, or withdraw it with `dstack cluster leave`",
             Self::BuildsMixed => "no collateral is imported until all nodes run one release; see state.builds, and finish the upgrade",

@@ -16,6 +16,8 @@ use dstack_protocol::sign::{Basis, SignKey};
 use dstack_protocol::state::{AppRow, ProofRow, SignRow, State};
 use dstack_protocol::{AppId, Generation};
 
+use crate::commands::env_key;
+
 /// The kinds of action on one object that replace each other.
 #[derive(Debug, Clone, Copy)]
 enum Register {
@@ -103,25 +105,33 @@ pub fn changed_by_former_operators<'a>(seen: &State, state: &'a State) -> impl I
 /// The apps with a published env key or a pinned key in `own` that `next` lacks. Without its row, one node could have the env key computed
 /// again with itself as the combiner, or have another key signed for the app.
 pub fn lost_keys(own: &State, next: &State) -> BTreeSet<AppId> {
-    let must_stay = |generation: Generation, app_id: &AppId, app_epoch: u32| {
-        // The log itself drops the rows of apps that were only asked about, and those of past app epochs.
-        let is_lasting =
-            own.apps.get(app_id).is_some_and(AppRow::may_release) && (app_epoch == 0 || app_epoch >= next.app_epoch_of(app_id));
+    let must_stay = |generation: Generation, app_id: &AppId| {
+        // The log itself drops the rows of apps that were only asked about.
+        let is_lasting = own.apps.get(app_id).is_some_and(AppRow::may_release);
         let is_forgotten = next.forgotten.get(app_id).is_some_and(|action| is_after(action, own));
         is_lasting && !is_forgotten && !next.is_destroyed(generation)
     };
+    // Otherwise one snapshot could make an app such a one, and the next could drop its rows.
+    let stays_lasting = |app_id: &AppId| next.apps.get(app_id).is_some_and(AppRow::may_release);
     let mut lost = BTreeSet::new();
 
-    for (id, ours) in own.env_rows().filter(|(id, row)| row.published.is_some() && must_stay(id.generation, &id.app_id, id.app_epoch)) {
-        let is_same = |format| next.env_row(id).and_then(|theirs| theirs.envpub(format)) == ours.envpub(format);
-        if !is_same(EnvFormat::Encrypted) || !is_same(EnvFormat::Sealed) {
+    // A row may go only once `apply` refuses to make it again. Later rows are the reason for that, so they must stay even if unpublished.
+    for (id, ours) in own.env_rows().filter(|(id, _)| must_stay(id.generation, &id.app_id) && !env_key::is_dropped(next, *id)) {
+        let theirs = next.env_row(id);
+        let is_same = |format| theirs.and_then(|theirs| theirs.envpub(format)) == ours.envpub(format);
+        let is_kept = match ours.published {
+            Some(_) => is_same(EnvFormat::Encrypted) && is_same(EnvFormat::Sealed) && stays_lasting(&id.app_id),
+            None => id.app_epoch == 0 || theirs.is_some(),
+        };
+        if !is_kept {
             lost.insert(id.app_id);
         }
     }
 
     for (key, ours) in own.signatures.iter() {
         let (SignKey::AppCa(generation, app_id, app_epoch) | SignKey::AppKey(generation, app_id, app_epoch)) = *key else { continue };
-        if must_stay(generation, &app_id, app_epoch) && !keeps_pin(ours, next.signatures.get(key)) {
+        let is_current = app_epoch == 0 || app_epoch >= next.app_epoch_of(&app_id);
+        if is_current && must_stay(generation, &app_id) && !keeps_pin(ours, next.signatures.get(key).filter(|_| stays_lasting(&app_id))) {
             lost.insert(app_id);
         }
     }

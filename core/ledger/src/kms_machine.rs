@@ -18,8 +18,8 @@ use dstack_protocol::upgrade::{Format, TooOld};
 use dstack_protocol::{RefusalCode, Seat, Wire};
 
 use crate::commands::{
-    admission, adoption, beacon, ceremony, chain, collateral, env_key, generations, genesis, governance, intents, retirement, signature,
-    upgrade,
+    admission, adoption, beacon, ceremony, chain, collateral, env_key, generations, genesis, governance, intents, renewal, retirement,
+    signature, upgrade,
 };
 use crate::definition::ClusterDefinition;
 use crate::effect::Effect;
@@ -215,7 +215,7 @@ impl KmsMachine {
                 let (kind, body) = named(&other);
                 // The position of the first request, if a signature is requested again.
                 let mut first = None;
-                let (mut retry_after_ms, next_index) = (0, state.next_index);
+                let (mut retry_after_ms, members_before) = (0, (state.next_index, state.members_version));
                 let outcome = match &other {
                     Command::Genesis { .. } | Command::Recover(_) => Err(RefusalCode::GenesisRepeated),
                     Command::Beacon(readings) => beacon::apply(state, &cluster_id, readings),
@@ -238,6 +238,7 @@ impl KmsMachine {
                         code
                     }),
                     Command::Retire(signed) => retirement::apply(state, &cluster_id, signed),
+                    Command::Renew(signed) => renewal::apply(state, &cluster_id, signed),
                     Command::Support(support) => upgrade::support(state, &cluster_id, support),
                     Command::Upgrade(format) => upgrade::apply(state, *format),
                     Command::AppEpoch(proof) => generations::record_app_epoch(state, &cluster_id, proof),
@@ -255,9 +256,8 @@ impl KmsMachine {
                 }
                 // Adoptions, env keys and signatures are made again on demand, and strangers can cause them. A node can post Admits
                 // without end, so only one that fills a seat counts.
-                let matters =
-                    matches!(kind, RecordKind::Governance | RecordKind::Ceremony | RecordKind::Collateral | RecordKind::Retirement)
-                        || state.next_index != next_index;
+                let matters = matches!(kind, RecordKind::Governance | RecordKind::Ceremony | RecordKind::Collateral)
+                    || (state.next_index, state.members_version) != members_before;
                 if matters && outcome.is_ok() {
                     (self.has_unexported, self.changed_size) = (true, state.size);
                 }
@@ -322,6 +322,7 @@ fn named(command: &Command) -> (RecordKind, Vec<u8>) {
         Command::Env(attempt) => (RecordKind::Env, attempt.encode()),
         Command::Adopt(adoption) => (RecordKind::Adoption, adoption.encode()),
         Command::Retire(retirement) => (RecordKind::Retirement, retirement.encode()),
+        Command::Renew(renewal) => (RecordKind::Renewal, renewal.encode()),
         Command::Support(support) => (RecordKind::Upgrade, support.encode()),
         Command::Upgrade(format) => (RecordKind::Upgrade, format.0.to_be_bytes().to_vec()),
         Command::AppEpoch(proof) => (RecordKind::AppEpoch, proof.encode()),

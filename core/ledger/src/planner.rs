@@ -44,7 +44,7 @@ pub struct View<'a> {
     pub cluster_id: &'a ClusterId,
     /// The seats that do not answer the leader.
     pub silent: &'a BTreeSet<Seat>,
-    /// The holders of the open attempt whose evidence the leader rejects.
+    /// The parties of the open attempt whose evidence or whose Deal the leader rejects.
     pub rejected: &'a BTreeSet<NodeIndex>,
     /// Time since this leader last saw an attempt open, advance or close. Log time is too coarse for that.
     pub waited: Duration,

@@ -10,26 +10,48 @@ use dstack_protocol::state::{AttemptRow, Blob, RootRow, State};
 use dstack_protocol::{ClusterId, Generation, NodeIndex, RefusalCode, RootTag, Wire as _};
 use dstack_threshold::dkg::{CeremonyError, Progress, PublicSharing, RootRun};
 
-use crate::view::verifies;
+use crate::view::{self, verifies};
 
 /// Sharings by their generation and root.
 pub type Roots = BTreeMap<(Generation, RootTag), RootRow>;
 
-/// The key with which a node, or a custodian of this attempt, signs its messages.
-fn signing_key(state: &State, attempt: &AttemptRow, index: NodeIndex) -> Option<[u8; 32]> {
+/// The key that names a node, or a custodian of this attempt.
+fn party_key(state: &State, attempt: &AttemptRow, index: NodeIndex) -> Option<[u8; 32]> {
     if index.is_custodian() {
         return Some(attempt.custodians.as_ref()?.members.get(&index)?.sign_key);
     }
     Admitted::of(&state.admissions.get(&index)?.admit.body).ok().map(|body| body.node_key)
 }
 
-/// Verifies the signature of a message of `attempt`.
+/// Verifies the signature of a stored message of `attempt`, or of any message of a custodian.
 ///
 /// # Errors
 /// [`RefusalCode::NotAdmitted`], [`RefusalCode::BadMessageSignature`].
 pub fn check_signature(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow, message: &Message) -> Result<(), RefusalCode> {
-    let key = signing_key(state, attempt, message.index).ok_or(RefusalCode::NotAdmitted)?;
-    if verifies(&key, &message.signed_bytes(cluster_id), &message.sig) { Ok(()) } else { Err(RefusalCode::BadMessageSignature) }
+    check_with(view::has_ever_signed, state, cluster_id, attempt, message)
+}
+
+/// Verifies the signature of a message that is to join `attempt`. A key that its node has replaced does not count.
+pub(crate) fn check_new_signature(
+    state: &State,
+    cluster_id: &ClusterId,
+    attempt: &AttemptRow,
+    message: &Message,
+) -> Result<(), RefusalCode> {
+    check_with(view::has_just_signed, state, cluster_id, attempt, message)
+}
+
+fn check_with(
+    node_has_signed: fn(&State, NodeIndex, &[u8], &[u8; 64]) -> bool,
+    state: &State,
+    cluster_id: &ClusterId,
+    attempt: &AttemptRow,
+    message: &Message,
+) -> Result<(), RefusalCode> {
+    let (Message { index, sig, .. }, bytes) = (message, message.signed_bytes(cluster_id));
+    let key = party_key(state, attempt, *index).ok_or(RefusalCode::NotAdmitted)?;
+    let is_signed = if index.is_custodian() { verifies(&key, &bytes, sig) } else { node_has_signed(state, *index, &bytes, sig) };
+    if is_signed { Ok(()) } else { Err(RefusalCode::BadMessageSignature) }
 }
 
 /// Holders of `root` as its instance names them, once all have joined. Ascending. Custodians do not join; their keys are long-lived.
@@ -41,7 +63,7 @@ pub fn joined_holders(state: &State, attempt: &AttemptRow, root: RootTag) -> Opt
         } else {
             JoinBody::decode(&attempt.joins.get(index)?.body).ok()?.keys.iter().find(|(tag, _)| *tag == root)?.1
         };
-        Some(InstHolder { index: *index, key_hash: key_hash(&signing_key(state, attempt, *index)?), ek })
+        Some(InstHolder { index: *index, key_hash: key_hash(&party_key(state, attempt, *index)?), ek })
     };
     attempt.open.holders.iter().map(holder).collect()
 }

@@ -14,7 +14,7 @@ use dstack_protocol::state::{RootRow, State};
 use dstack_protocol::upgrade::{Format, TooOld};
 use dstack_protocol::{Generation, RootTag, Wire};
 
-use crate::commands::{admission, adoption, ceremony, env_key, generations, signature, upgrade};
+use crate::commands::{admission, adoption, ceremony, env_key, generations, renewal, signature, upgrade};
 use crate::{definition::ClusterDefinition, history, seating};
 
 /// Decodes a state of this cluster, for a build that knows formats up to `newest`. It verifies no signature.
@@ -38,7 +38,8 @@ pub(crate) fn checked(definition: &ClusterDefinition, bytes: &[u8], newest: Form
     if roster != state.seating.roster || grants != state.seating.grants {
         return Err("snapshot: the seats are not those that the operators listed".to_owned());
     }
-    let keys = admission::check_snapshot(&state, definition.cluster_id())?;
+    admission::check_snapshot(&state, definition.cluster_id())?;
+    let keys = renewal::history(&state);
     let context = provenance::Context {
         genesis: definition.genesis(),
         cluster_id: definition.cluster_id(),
@@ -113,6 +114,9 @@ pub(crate) fn continues(own: &State, next: &State) -> Result<(), String> {
     }
     if own.admissions.iter().any(|(index, row)| next.admissions.get(index).is_none_or(|same| same.admit != row.admit)) {
         return missing("another node was admitted");
+    }
+    if !renewal::continues(own, next) {
+        return missing("other signing keys");
     }
     if !next.governance.operator_changes.starts_with(&own.governance.operator_changes) {
         return missing("other operators");

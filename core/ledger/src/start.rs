@@ -140,7 +140,8 @@ impl Phase {
         if !seen.has_members && !seen.is_from_snapshot {
             return self;
         }
-        // Each founder has vouched for all others, so a log that passed this node's own checks and names its key is one that it agreed to.
+        // A leader can fill founding seats with keys of its own, so such a log proves nothing to others. The guard of a holder requires the
+        // founders that it has seen.
         let has_founded = seen.is_founder && !seen.is_from_snapshot;
         match self {
             Self::Founding if has_founded => Self::Member,

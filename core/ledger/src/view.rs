@@ -9,15 +9,16 @@ use dstack_protocol::ceremony::Admitted;
 use dstack_protocol::custodians::Custodians;
 use dstack_protocol::genesis::Genesis;
 use dstack_protocol::governance::{Action, ActionKind, Entry, Object};
+use dstack_protocol::renewal::GRACE_MS;
 use dstack_protocol::state::{BeaconRow, SeatRow, State};
-use dstack_protocol::{ClusterId, NodeIndex, Seat, Wire as _};
+use dstack_protocol::{ClusterId, NodeIndex, RefusalCode, Seat, UnixMillis, Wire as _};
 
 /// The signers in force.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Signers {
     /// Members version.
     pub version: u64,
-    /// Node keys by index.
+    /// Signing keys by index.
     pub keys: BTreeMap<NodeIndex, [u8; 32]>,
     /// Number of signatures that a cosigned tree head needs.
     pub quorum: usize,
@@ -74,11 +75,44 @@ pub fn names_a_node(state: &State, object: &Object) -> bool {
     state.seats.values().any(|row| is_named(state, row.index, &object))
 }
 
-/// The node key of `index`, while that node is in force.
+/// The signing keys that `index` has had, newest first, each with the log time from which it was in force.
+pub fn signing_keys(state: &State, index: NodeIndex) -> impl Iterator<Item = (UnixMillis, [u8; 32])> {
+    let renewed = state.renewals.values().rev().filter_map(move |row| Some((row.since, *row.renewal.keys.get(&index)?)));
+    let seated = state.seats.values().find(|row| row.index == index).map(|row| row.node_key);
+    let first = seated.or_else(|| Some(Admitted::of(&state.admissions.get(&index)?.admit.body).ok()?.node_key));
+    renewed.chain(first.map(|key| (UnixMillis(0), key)))
+}
+
+/// The signing key of `index`, while that node is in force.
 #[must_use]
 pub fn key_in_force(state: &State, index: NodeIndex) -> Option<[u8; 32]> {
-    let row = state.seats.values().find(|row| row.index == index)?;
-    node_in_force(state, index).then_some(row.node_key)
+    signing_keys(state, index).next().map(|(_, key)| key).filter(|_| node_in_force(state, index))
+}
+
+/// Whether `index` has signed `message` with its present key, or with one that was replaced within [`GRACE_MS`].
+pub(crate) fn has_just_signed(state: &State, index: NodeIndex, message: &[u8], sig: &[u8; 64]) -> bool {
+    for (since, key) in signing_keys(state, index) {
+        if verifies(&key, message, sig) {
+            return true;
+        }
+        if state.log_time.since(since) > GRACE_MS {
+            break;
+        }
+    }
+    false
+}
+
+/// Whether `index` has signed `message` with any key that it has had. This is for signatures that the state keeps, and never for a command.
+pub(crate) fn has_ever_signed(state: &State, index: NodeIndex, message: &[u8], sig: &[u8; 64]) -> bool {
+    signing_keys(state, index).any(|(_, key)| verifies(&key, message, sig))
+}
+
+/// Checks that a command comes from the node at `index`, and that this node is in force.
+pub(crate) fn check_author(state: &State, index: NodeIndex, message: &[u8], sig: &[u8; 64]) -> Result<(), RefusalCode> {
+    if !node_in_force(state, index) {
+        return Err(RefusalCode::NotAdmitted);
+    }
+    if has_just_signed(state, index, message, sig) { Ok(()) } else { Err(RefusalCode::BadMessageSignature) }
 }
 
 /// The signers in force; `None` before every seat was filled once. Revoked nodes are omitted, but the quorum remains that of all seats.

@@ -11,8 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use dstack_protocol::codec::Wire as _;
 use dstack_protocol::genesis::Genesis;
 use dstack_protocol::governance::{Action, ActionKind, Object, OperatorsBody};
+use dstack_protocol::renewal::KeyHistory;
 use dstack_protocol::state::{Governance, Operators, ProofRow};
-use dstack_protocol::{AppId, ClusterId, NodeIndex, RefusalCode};
+use dstack_protocol::{AppId, ClusterId, RefusalCode};
 
 use crate::governance::{at_genesis, verifies, version};
 
@@ -21,8 +22,8 @@ use crate::governance::{at_genesis, verifies, version};
 pub struct Context<'a> {
     pub genesis: &'a Genesis,
     pub cluster_id: &'a ClusterId,
-    /// Every node key that each index ever had: a node whose clock ended a timelock may have left since.
-    pub clock_keys: &'a BTreeMap<NodeIndex, BTreeSet<[u8; 32]>>,
+    /// Every signing key that each index ever had: a node whose clock ended a timelock may have left since.
+    pub clock_keys: &'a KeyHistory,
     /// Number of clocks that must have measured a timelock to its end.
     pub clocks_needed: usize,
 }
@@ -127,7 +128,7 @@ fn check_timelock(proof: &ProofRow, timelock_s: u64, context: Context<'_>) -> Re
     let mut over = BTreeSet::new();
     for mono in &proof.monos {
         let bytes = mono.signed_bytes(context.cluster_id, &action.id());
-        let known = context.clock_keys.get(&mono.index).is_some_and(|keys| keys.iter().any(|key| verifies(key, &bytes, &mono.sig)));
+        let known = context.clock_keys.candidates(mono.index, action.not_after).any(|key| verifies(key, &bytes, &mono.sig));
         if !known {
             return Err(RefusalCode::BadReading);
         }

@@ -238,6 +238,9 @@ pub struct DealBody {
     pub commitments: Vec<Vec<u8>>,
     /// Proof of possession `c ‖ z`: of the constant term in a key generation, else of the ephemeral keys.
     pub possession: ([u8; 32], [u8; 32]),
+    /// Proof of authorship `c ‖ z` over all other fields: of the ephemeral keys in a key generation, else of the constant term. The Deals
+    /// in a backup of release 0.2.0 have none.
+    pub authorship: Option<([u8; 32], [u8; 32])>,
     /// Sub-shares, ascending by recipient.
     pub shares: Vec<DealtShare>,
 }
@@ -251,7 +254,10 @@ impl DealBody {
         for point in &self.commitments {
             w.raw(point);
         }
-        w.raw(&self.possession.0).raw(&self.possession.1).count2(self.shares.len());
+        for (c, z) in std::iter::once(&self.possession).chain(&self.authorship) {
+            w.raw(c).raw(z);
+        }
+        w.count2(self.shares.len());
         for share in &self.shares {
             w.u16(share.to.0).raw(&share.ephemeral).raw(&share.ct);
         }
@@ -270,13 +276,16 @@ impl DealBody {
         }
         let commitments = r.list("commitments", count, point_bytes, |r| r.take("commitment", point_bytes).map(<[u8]>::to_vec))?;
         let possession = (r.array("c")?, r.array("z")?);
+        // Only the length tells whether the second proof is there, because a sub-share has 82 bytes and a proof 64.
+        let rest = bytes.len().saturating_sub(2 + count * point_bytes + 64);
+        let authorship = if rest % 82 == 64 + 2 { Some((r.array("c")?, r.array("z")?)) } else { None };
         let count = usize::from(r.u16("shares")?);
         let shares = r.list("shares", count, 82, |r| {
             Ok(DealtShare { to: NodeIndex::read("j", r)?, ephemeral: r.array("ephemeral")?, ct: r.array("ct")? })
         })?;
         ascending("shares", shares.iter().map(|s| s.to))?;
         r.finish()?;
-        Ok(Self { commitments, possession, shares })
+        Ok(Self { commitments, possession, authorship, shares })
     }
 }
 

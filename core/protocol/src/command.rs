@@ -14,6 +14,7 @@ use crate::intent_batch::IntentBatch;
 use crate::limits::{COLLATERAL_BYTES_MAX, COMMAND_BYTES_MAX, GENESIS_BYTES_MAX, INTENT_BATCH_MAX};
 use crate::log::BeaconBody;
 use crate::removal::RemovalProof;
+use crate::renewal::Renewal;
 use crate::roster::Retirement;
 use crate::sign::{SignAsk, Signed};
 use crate::upgrade::{Format, Support};
@@ -66,6 +67,8 @@ pub enum Command {
     View(SignedView),
     /// A governance entry that revokes nodes, with the proof that the others can go on (ADR 0075). Its record is that of the entry alone.
     Removal(Entry, RemovalProof),
+    /// Replaces the signing keys of nodes (ADR 0076).
+    Renew(Renewal),
 }
 
 impl Command {
@@ -112,6 +115,7 @@ impl Wire for Command {
             Self::AppEpoch(proof) => w.u8(18).value(proof),
             Self::View(signed) => w.u8(19).value(signed),
             Self::Removal(entry, proof) => w.u8(20).value(entry).value(proof),
+            Self::Renew(renewal) => w.u8(21).value(renewal),
         };
     }
 
@@ -141,6 +145,7 @@ impl Wire for Command {
             18 => AppEpochProof::read(r).map(Self::AppEpoch),
             19 => SignedView::read(r).map(Self::View),
             20 => Ok(Self::Removal(Entry::read(r)?, RemovalProof::read(r)?)),
+            21 => Renewal::read(r).map(Self::Renew),
             _ => Err(DecodeError::Field { field: "command", reason: "unknown command" }),
         }
     }

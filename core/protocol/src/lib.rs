@@ -51,6 +51,7 @@ pub mod refusal;
 pub mod rejoin;
 pub mod release;
 pub mod removal;
+pub mod renewal;
 pub mod resume;
 pub mod roster;
 pub mod rpc;

@@ -48,6 +48,8 @@ pub enum RecordKind {
     Upgrade = 16,
     /// The word of two nodes that an app has reached an epoch.
     AppEpoch = 17,
+    /// New signing keys of the nodes.
+    Renewal = 18,
 }
 
 enum_names! {
@@ -69,6 +71,7 @@ enum_names! {
     Retirement => "retirement",
     Upgrade => "upgrade",
     AppEpoch => "app-epoch",
+    Renewal => "renewal",
 }
 enum_bytes!(RecordKind as "kind", else "reserved record kind");
 

@@ -118,6 +118,10 @@ pub const PATH_PEER_ROSTER: &str = "/peer/roster";
 pub const PATH_PEER_RETIRE: &str = "/peer/retire";
 /// Node: request for a signature that this node serves. POST [`crate::removal::RemovalRequest`]. Answer: `sig(64)`.
 pub const PATH_PEER_REMOVAL: &str = "/peer/removal";
+/// Node: request for the peer's next signing key. POST [`crate::renewal::Occasion`]. Answer [`crate::renewal::Offer`].
+pub const PATH_PEER_OFFER: &str = "/peer/offer";
+/// Node: request for a signature of a renewal. POST [`crate::renewal::RenewalRequest`]. Answer: `sig(64)`.
+pub const PATH_PEER_RENEW: &str = "/peer/renew";
 /// Node: report to the leader. POST [`crate::collateral::MissingCollateral`].
 pub const PATH_PEER_WANTS: &str = "/peer/wants";
 /// Node: message of the pairwise setup of an ECDSA root.

@@ -26,6 +26,7 @@ use crate::governance::{Action, Approval, Mono, Object};
 use crate::ids::{AppId, ClusterId, Epoch, Generation, NodeIndex, RootTag, Seat, UnixMillis};
 use crate::limits::{APPROVALS_MAX, COLLATERAL_BYTES_MAX, COMMAND_BYTES_MAX, NODES_MAX, POLICY_BYTES_MAX};
 use crate::release::{KeyClass, Mode};
+use crate::renewal::Renewal;
 use crate::roster::{Retirement, Roster};
 use crate::sign::SignKey;
 use crate::upgrade::{Format, Support};
@@ -64,7 +65,7 @@ state_struct!(
     Members {
         /// Log size from which the version holds.
         from_size: u64,
-        /// Node key of each signer. Vouched for by the signers of the version before, through [`State::admissions`].
+        /// Signing key of each signer. Vouched for by the signers of the version before, through an admission or a renewal.
         signers: BTreeMap<NodeIndex, [u8; 32]>,
     }
 );
@@ -73,10 +74,19 @@ state_struct!(
     SeatRow {
         /// Share index of the node.
         index: NodeIndex,
-        /// Ed25519 public key of the node.
+        /// The key of the node's Admit. It names the process, also after a renewal has replaced it as the signing key.
         node_key: [u8; 32],
         /// Incarnation in the node's Admit.
         incarnation: u64,
+    }
+);
+state_struct!(
+    /// An applied renewal of signing keys.
+    RenewalRow {
+        /// The keys, and the signatures that vouch for them.
+        renewal: Renewal,
+        /// Log time at which it was applied.
+        since: UnixMillis,
     }
 );
 state_struct!(
@@ -356,6 +366,11 @@ state_struct!(
     since Format::SIGNED_VERSIONS {
         /// The random value of each dealer of the last attempt that was opened. A dealer relies only on its own, which it remembers.
         challenges: BTreeMap<NodeIndex, [u8; 32]>,
+    }
+    since Format::SIGNED_VERSIONS {
+        /// Every renewal, by its lineage and the members version that it ended. Vouched for by a quorum of that version; they must include
+        /// the receiver's own.
+        renewals: BTreeMap<(u32, u64), RenewalRow>,
     }
     since Format::OLD_SHARES {
         /// The past epochs of which shares may still exist. Vouched for by the cosigners alone.

@@ -138,6 +138,14 @@ pub fn name_of(file: &[u8]) -> Result<ShareName, ShareFileError> {
     parse(file).map(|(header, _, _)| header.name)
 }
 
+/// The nonce in a file's header, from which a node derives the sealing key of that file.
+///
+/// # Errors
+/// [`ShareFileError::Malformed`].
+pub fn nonce_of(file: &[u8]) -> Result<[u8; NONCE_BYTES], ShareFileError> {
+    Ok(Header::read(LABEL, &mut Reader::new(file))?.nonce)
+}
+
 /// Opens the file of `expected`.
 ///
 /// # Errors

@@ -240,7 +240,7 @@ impl Cluster {
             now: self.now(),
             limits: Limits::default(),
             verifier_threads: 1,
-            hello: HelloIdentity { cluster_id: CLUSTER, seat: Seat(1), signer: Arc::new(genesis::node_key(1)) },
+            hello: HelloIdentity::new(CLUSTER, Seat(1), [1; 32], Arc::new(|_| Err("only clients connect".to_owned()))),
             node_router: Router::new(),
             client_router: router,
         };

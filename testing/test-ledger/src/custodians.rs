@@ -34,8 +34,10 @@ pub fn back_up(ledger: &mut impl Driver, shares: &[PrfShare], alter: impl Fn(u16
     assert_eq!(ledger.code(&Command::Open(open.clone())), None);
     let run = ledger.read(|state| run_of(state, &cluster_id, state.attempt.as_ref()?, RootTag::Prf)).unwrap();
     for (index, share) in open.dealers.iter().zip(shares) {
-        let mut body = run.reshare(*index, &Secret::take(&mut share.scalar().expose(|bytes| *bytes)), ledger.dealer_seed(index.0)).unwrap();
+        let share = Secret::take(&mut share.scalar().expose(|bytes| *bytes));
+        let mut body = run.reshare(*index, &share, ledger.dealer_seed(index.0)).unwrap();
         alter(index.0, &mut body);
+        let body = run.authored_again(*index, &share, &body, ledger.dealer_seed(index.0 + 50)).unwrap_or(body);
         assert_eq!(ledger.code(&ledger.message(index.0, MessageKind::Deal, run.inst(), body)), None);
     }
     assert_eq!(

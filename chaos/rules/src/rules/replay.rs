@@ -9,6 +9,7 @@ use dstack_protocol::RefusalCode;
 use dstack_protocol::ceremony::{AdmitBody, Admitted, Message, MessageKind};
 use dstack_protocol::log::{BeaconBody, RecordKind};
 use dstack_protocol::release::Intent;
+use dstack_protocol::renewal::Renewal;
 
 use crate::history::{Answer, Call, Receipt};
 use crate::index::{Index, Operation};
@@ -86,6 +87,11 @@ pub(super) fn admissions(index: &Index<'_>) -> Verdict {
             let signer = readings.last().map_or(0, |reading| reading.index.0);
             let is_admitted = signer <= index.history.nodes || usize::from(signer) <= vouched.len();
             require!(is_admitted, leaf.event, "index {signer} signs in leaf {pos}, but only {} Admits have a quorum", vouched.len());
+        }
+        // A renewal withdraws all vouches, because their keys have ended.
+        if leaf.accepted::<Renewal>(RecordKind::Renewal).is_some() {
+            latest.clear();
+            admits.values_mut().for_each(|(_, _, signers): &mut (_, _, BTreeSet<_>)| signers.clear());
         }
         let Some(Message { kind, index: signer, body, .. }) = leaf.accepted(RecordKind::Admission) else { continue };
         if kind == MessageKind::Admit {

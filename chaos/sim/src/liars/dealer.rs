@@ -51,11 +51,20 @@ pub(super) fn deal(state: &State, cluster_id: &ClusterId, message: &Message, thr
         let tag = ChaCha20Poly1305::new(&key.into()).encrypt_inout_detached(&[0; 12].into(), &aad, share.as_mut_slice().into()).unwrap();
         DealtShare { to: holder.index, ephemeral, ct: [&share[..], &tag[..]].concat().try_into().unwrap() }
     });
-    let (label, proven) =
-        if attempt.open.what == CeremonyKind::Dkg { ("DKMS-V1-POP", &coefficients[..1]) } else { ("DKMS-V1-EPHEMERALS", &secrets[..]) };
-    let (nonce, points): (_, Vec<u8>) = (scalar(), proven.iter().flat_map(|secret| public(*secret)).collect());
-    let challenge = G::hash_to_scalar(&[label.as_bytes(), inst, &dealer, &points, &public(nonce)]);
-    let response = nonce + proven.iter().rfold(G::scalar_from_u64(0), |sum, secret| (sum + secret) * challenge);
+    let prove = |prefix: &[&[u8]], secrets: &[_]| {
+        let nonce = scalar();
+        let challenge = G::hash_to_scalar(&[prefix, &[&public(nonce)]].concat());
+        let response = nonce + secrets.iter().rfold(G::scalar_from_u64(0), |sum, secret| (sum + secret) * challenge);
+        (G::encode_scalar(&challenge), G::encode_scalar(&response))
+    };
+    let (label, proven, authors) = match attempt.open.what {
+        CeremonyKind::Dkg => ("DKMS-V1-POP", &coefficients[..1], &secrets[..]),
+        _ => ("DKMS-V1-EPHEMERALS", &secrets[..], &coefficients[..1]),
+    };
+    let points: Vec<u8> = proven.iter().flat_map(|secret| public(*secret)).collect();
     let commitments = coefficients.iter().map(|coefficient| public(*coefficient).to_vec()).collect();
-    Some(DealBody { commitments, possession: (G::encode_scalar(&challenge), G::encode_scalar(&response)), shares: shares.collect() })
+    let possession = prove(&[label.as_bytes(), inst, &dealer, &points], proven);
+    let deal = DealBody { commitments, possession, authorship: None, shares: shares.collect() };
+    let authorship = prove(&[b"DKMS-V1-AUTHOR", inst, &dealer, &ceremony::body_digest(&deal.encode())], authors);
+    Some(DealBody { authorship: Some(authorship), ..deal })
 }

@@ -33,7 +33,8 @@ pub(super) async fn wrong_constant(liar: &Liar) -> Option<()> {
     spoil(liar, effect, |state| is_convicted_after(liar, state, MessageKind::Deal)).await
 }
 
-/// The public part of the Deal is right, and the sub-shares decrypt, but they are those of another polynomial.
+/// The commitments of the Deal are right, and the sub-shares decrypt, but they are those of another polynomial. That takes no share, so a
+/// forger could have made this Deal, and nobody may answer it with a complaint.
 pub(super) async fn wrong_sub_shares(liar: &Liar) -> Option<()> {
     let cluster_id = liar.cluster_id;
     let effect = liar.forging(move |state, message| {
@@ -42,7 +43,7 @@ pub(super) async fn wrong_sub_shares(liar: &Liar) -> Option<()> {
         }
         true
     });
-    spoil(liar, effect, |state| is_convicted_after(liar, state, MessageKind::Complain)).await
+    spoil(liar, effect, |state| is_blamed_alone(liar, state)).await
 }
 
 /// The liar accuses an honest dealer with a key that does not open its sub-share.

@@ -11,6 +11,7 @@ mod old_disks;
 pub(crate) mod opening;
 mod recovery;
 mod regions;
+mod renewal;
 mod replication;
 mod resharing;
 mod revocations;
@@ -123,6 +124,10 @@ pub(crate) fn all() -> Vec<Story> {
         resharing::share_is_lost_while_four_epochs_are_kept: Plan::CLUSTER,
         resharing::holder_returns_among_strangers: Plan { keyless: 4, ..FIVE },
         resharing::holder_returns_to_a_snapshot_of_strangers: Plan { keyless: 4, log_kept_entries: 0, ..FIVE },
+        renewal::keys_stolen_before_and_after_a_refresh_never_sign_together: Plan::CLUSTER,
+        renewal::a_thief_cannot_renew_a_key_with_evidence_from_an_earlier_visit: Plan::CLUSTER,
+        renewal::a_restored_disk_gets_a_new_key_and_keeps_its_index: Plan::CLUSTER,
+        renewal::a_node_that_missed_two_renewals_verifies_them_and_gets_its_own: Plan { log_kept_entries: 0, ..FIVE },
         forgery::every_field_is_forged: Plan { roots: &[RootTag::Prf, RootTag::Ca], ..Plan::CLUSTER },
         thief::a_visit_before_a_refresh_and_one_after_it_give_no_root: Plan::CLUSTER,
         revocations::one_operator_revokes_during_a_restart: KEYLESS,

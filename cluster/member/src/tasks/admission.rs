@@ -190,7 +190,7 @@ impl Admission {
         let (seat, node_key, incarnation, (beacon_pos, beacon)) =
             (self.member.claimant.seat, self.member.node_key.public(), seen.incarnation, seen.beacon);
         // A process that has asked for its seat may get it, so no later start may take itself for blank.
-        if let Err(error) = self.member.records.keep_key() {
+        if let Err(error) = self.member.records.keep_key(&self.member.node_key) {
             return error!(reason = format!("{error:#}"), again_s = tries.back_off().as_secs(), "the node key cannot be stored");
         }
         let report_data = binding::admit(self.cluster_id(), seat, &node_key, incarnation, beacon_pos, &beacon);

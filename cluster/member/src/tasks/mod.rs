@@ -13,6 +13,7 @@ mod leader_placement;
 mod leader_watchdog;
 pub mod reachability;
 pub(crate) mod reconfiguration;
+pub(crate) mod renewal;
 pub(crate) mod roster_sync;
 pub(crate) mod timelocks;
 mod upgrade;
@@ -46,6 +47,8 @@ pub fn spawn(member: &Arc<Member>, effects: Effects, permit: Later<()>) -> JoinS
     tasks.spawn(roster_sync::follow_state(Arc::clone(member)));
     tasks.spawn(roster_sync::ask_peers(Arc::clone(member)));
     tasks.spawn(reconfiguration::run(Arc::clone(member)));
+    tasks.spawn(renewal::follow(Arc::clone(member)));
+    tasks.spawn(renewal::run(Arc::clone(member)));
     tasks.spawn(upgrade::run(Arc::clone(member)));
     tasks.spawn(fork_detection::run(Arc::clone(member)));
     tasks

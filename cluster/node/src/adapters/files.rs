@@ -13,7 +13,7 @@ use dstack_actors::ceremony::ShareFiles;
 use dstack_member::ports::Files;
 use dstack_protocol::{Epoch, Generation};
 use dstack_secret::{Locked, Secret};
-use dstack_threshold::share_file::{SealingKey, ShareFileError, ShareName, open, seal};
+use dstack_threshold::share_file::{SealingKey, ShareName, nonce_of, open, seal};
 
 /// Writes `bytes` to a temporary file, flushes, renames, flushes the directory. Mode 0600.
 pub(crate) fn write_durably(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
@@ -63,15 +63,26 @@ fn set_aside(path: &Path) -> std::io::Result<PathBuf> {
     fs::rename(path, &free).map(|()| free)
 }
 
+/// The sealing key of the file with a given nonce. It asks the device, and may block.
+///
+/// One key for all files would not do. A thief who took it once could open each later share, which the host would hand to him.
+pub(crate) type Sealer = Arc<dyn Fn(&[u8; 24]) -> anyhow::Result<SealingKey> + Send + Sync>;
+
+pub(crate) fn fresh_nonce() -> anyhow::Result<[u8; 24]> {
+    let mut nonce = [0; 24];
+    getrandom::fill(&mut nonce).context("randomness")?;
+    Ok(nonce)
+}
+
 /// Shares sealed in a directory.
 pub(crate) struct SealedShares {
     dir: PathBuf,
-    key: Option<Arc<SealingKey>>,
+    key: Option<Sealer>,
 }
 
 impl SealedShares {
     /// Shares in `dir`; without a key none is kept.
-    pub(crate) fn new(dir: PathBuf, key: Option<Arc<SealingKey>>) -> Self {
+    pub(crate) fn new(dir: PathBuf, key: Option<Sealer>) -> Self {
         Self { dir, key }
     }
 
@@ -84,7 +95,7 @@ impl SealedShares {
 impl SealedShares {
     /// Opens a file with `open`. An unreadable file is set aside and retried at each start: a read can fail once, and there may be no other
     /// copy of this share.
-    fn opened<T>(path: &Path, open: impl Fn(&[u8]) -> Result<T, ShareFileError>) -> Option<T> {
+    fn opened<T>(path: &Path, open: impl Fn(&[u8]) -> anyhow::Result<T>) -> Option<T> {
         if let Ok(file) = fs::read(path) {
             match open(&file) {
                 Ok(secret) => return Some(secret),
@@ -109,7 +120,7 @@ impl SealedShares {
 impl ShareFiles for SealedShares {
     fn load(&self, name: &ShareName) -> Option<Secret<32>> {
         let key = self.key.as_deref()?;
-        Self::opened(&self.path(name), |file| open(key, name, file))
+        Self::opened(&self.path(name), |file| Ok(open(&key(&nonce_of(file)?)?, name, file)?))
     }
 
     fn save(&self, name: &ShareName, share: &Locked<32>) -> Result<(), String> {
@@ -117,9 +128,11 @@ impl ShareFiles for SealedShares {
             tracing::info!("this platform has no sealing key, so the share is in memory only; after a restart the other nodes replace it");
             return Ok(());
         };
-        let mut nonce = [0u8; 24];
-        getrandom::fill(&mut nonce).map_err(|error| error.to_string())?;
-        write_durably(&self.path(name), &seal(key, name, share, nonce)).map_err(|error| format!("{error:#}"))
+        let save = || {
+            let nonce = fresh_nonce()?;
+            write_durably(&self.path(name), &seal(&key(&nonce)?, name, share, nonce))
+        };
+        save().map_err(|error| format!("{error:#}"))
     }
 
     /// Files that were set aside or half written go too. A host can always keep a copy, so nothing is gained by overwriting them.
@@ -153,9 +166,9 @@ mod tests {
 
     use super::*;
 
-    fn key(byte: u8) -> Option<Arc<SealingKey>> {
+    fn key(byte: u8) -> Option<Sealer> {
         let platform = Secret::from_fn(|bytes: &mut [u8; 32]| bytes.fill(byte));
-        Some(Arc::new(SealingKey::derive(&ClusterId([1; 32]), b"measurement", None, Some(&platform)).unwrap()))
+        Some(Arc::new(move |nonce| Ok(SealingKey::derive(&ClusterId([1; 32]), nonce, None, Some(&platform))?)))
     }
 
     fn names(dir: &Path) -> Vec<String> {

@@ -3,11 +3,12 @@
 //! Owns: their keys, which never leave this process, and the time of renewal. Never: proposes a request that the log or the signers are
 //! known to refuse. Source: threshold.md §5.2; ADR 0046.
 //!
-//! The key is derived from the node key and the hour of log time. A restart or a retry therefore continues with the certificate or the
+//! The key is derived from the node's signing key and the hour of log time. A restart or a retry therefore continues with the certificate or the
 //! request in the replicated state, and does not use up the six requests that the log allows in an hour.
 
-use std::sync::Arc;
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -35,6 +36,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Interval between checks of a certificate that is up to date.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const KEY_PERIOD_MS: u64 = 3_600_000;
+/// The keys of the certificate in use, of a pending request, and of a new one.
+const RECENT_KEYS: usize = 3;
 const LIFE_MS: u64 = SERVER_CERTIFICATE_S * 1000;
 /// A certificate is renewed this long before its evidence expires.
 const EVIDENCE_MARGIN_MS: u64 = 20 * 60_000;
@@ -63,6 +66,9 @@ pub(super) fn keep(parts: &Parts, config: &DstackConfig) -> (Arc<ServerChain>, i
     })
 }
 
+/// A private key with its compressed public key.
+type ServerKey = (Arc<CertificateKey>, [u8; 33]);
+
 /// Keeps the certificate of one form.
 pub(super) struct Renewal {
     parts: Parts,
@@ -72,6 +78,8 @@ pub(super) struct Renewal {
     presents_newest_ca: bool,
     /// The log position of the certificate in use; 0 before the first.
     installed_pos: AtomicU64,
+    /// The keys that were last installed or requested. They cannot be derived again once the signing key is renewed.
+    recent: Mutex<VecDeque<ServerKey>>,
 }
 
 /// This node's part of the applied state.
@@ -86,7 +94,7 @@ struct Observed {
 impl Renewal {
     pub(super) fn new(parts: Parts, form: ServerForm, hosts: Vec<String>, chain: Arc<ServerChain>) -> Self {
         parts.listener_status.waits(form, "this node's seat, the root and its signature");
-        Self { parts, form, hosts, chain, presents_newest_ca: false, installed_pos: AtomicU64::new(0) }
+        Self { parts, form, hosts, chain, presents_newest_ca: false, installed_pos: AtomicU64::new(0), recent: Mutex::default() }
     }
 
     fn generation(&self, state: &State) -> Generation {
@@ -184,6 +192,7 @@ impl Renewal {
 
     async fn request(&self, observed: &Observed) -> anyhow::Result<SignObject> {
         let (key, public_key) = self.key(observed.log_time.0 / KEY_PERIOD_MS).context("a key")?;
+        self.remember(&(Arc::clone(&key), public_key));
         let evidence = self.evidence(&key).await.context("evidence of this node")?;
         let request = ServerRequest { index: observed.index, form: self.form, public_key, hosts: self.hosts.clone(), evidence };
         read(&*self.parts.log, |state| check_server(state, &request))?.context("the operators")?;
@@ -215,21 +224,30 @@ impl Renewal {
     }
 
     /// The request of `ask` with its private key, if this node made it for the hosts that it has now.
-    fn recognize<'a>(&self, ask: &'a AskRow) -> Option<(&'a ServerRequest, CertificateKey)> {
+    fn recognize<'a>(&self, ask: &'a AskRow) -> Option<(&'a ServerRequest, Arc<CertificateKey>)> {
         let SignObject::Server { request, .. } = &ask.object else { return None };
         // The period may have ended between the derivation of the key and the record of the request.
         let period = ask.log_time.0 / KEY_PERIOD_MS;
-        let mut keys = [period, period.saturating_sub(1)].into_iter().filter_map(|period| self.key(period));
-        let (key, _) = keys.find(|(_, public_key)| *public_key == request.public_key)?;
-        (request.hosts == self.hosts).then_some((request, key))
+        let derived = [period, period.saturating_sub(1)].into_iter().filter_map(|period| self.key(period));
+        let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let key = recent.into_iter().chain(derived).find(|(_, public_key)| *public_key == request.public_key)?;
+        self.remember(&key);
+        (request.hosts == self.hosts).then_some((request, key.0))
     }
 
-    /// The key of a period, with its compressed public key.
-    fn key(&self, period: u64) -> Option<(CertificateKey, [u8; 33])> {
-        let scalar = self.parts.node_key.seed().expose(|seed| server_scalar(seed, period)).ok()?;
+    fn remember(&self, key: &ServerKey) {
+        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        recent.retain(|(_, public_key)| *public_key != key.1);
+        recent.push_front(key.clone());
+        recent.truncate(RECENT_KEYS);
+    }
+
+    /// The key of a period.
+    fn key(&self, period: u64) -> Option<ServerKey> {
+        let scalar = self.parts.node_key.with_seed(|seed| server_scalar(seed, period)).ok()?;
         let key = CertificateKey::from_scalar(&scalar).ok()?;
         let public_key = PublicKey::p256_from_spki("server", &key.spki()).ok()?.p256_compressed()?;
-        Some((key, public_key))
+        Some((Arc::new(key), public_key))
     }
 }
 

@@ -12,6 +12,7 @@ use dstack_ledger::start::{Marker, Phase};
 use dstack_member::ports::StartRecords;
 use dstack_secret::Secret;
 use dstack_storage::{LogStore, RecordKey};
+use dstack_threshold::node_key::NodeKey;
 use tracing::warn;
 
 use super::identity::KeyFile;
@@ -64,8 +65,8 @@ impl Records {
 }
 
 impl StartRecords for Records {
-    fn keep_key(&self) -> anyhow::Result<()> {
-        self.key_file.write()
+    fn keep_key(&self, node_key: &NodeKey) -> anyhow::Result<()> {
+        self.key_file.write(node_key)
     }
 
     fn keep_marker(&self, marker: Option<Marker>) -> anyhow::Result<()> {

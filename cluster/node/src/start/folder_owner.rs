@@ -7,7 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 use dstack_protocol::{ClusterId, Seat};
-use dstack_threshold::share_file::name_of;
+use dstack_threshold::share_file::{FILE_BYTES, name_of};
 
 use crate::adapters::files::write_durably;
 use crate::start::identity::NODE_KEY_FILE;
@@ -39,7 +39,7 @@ pub(crate) fn claim(data_dir: &Path, cluster_id: &ClusterId, seat: Seat) -> anyh
 
 /// The owner named by the sealed node key, for a folder without the marker.
 fn sealed_for(data_dir: &Path) -> Option<String> {
-    let name = name_of(&std::fs::read(data_dir.join(NODE_KEY_FILE)).ok()?).ok()?;
+    let name = name_of(std::fs::read(data_dir.join(NODE_KEY_FILE)).ok()?.get(..FILE_BYTES)?).ok()?;
     Some(format!("seat {} of cluster {}", name.index.0, name.cluster_id))
 }
 

@@ -9,14 +9,16 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use dstack_actors::ports::Evidence;
 use dstack_protocol::{ClusterId, NodeIndex, Seat, UnixMillis};
-use dstack_ratls::{CertifiedIdentity, HelloSigner, RatlsError};
+use dstack_ratls::{CertifiedIdentity, RatlsError};
 use dstack_secret::Secret;
 use dstack_storage::RecordKey;
 use dstack_tee::Device;
 use dstack_threshold::node_key::NodeKey;
-use dstack_threshold::share_file::{SealingKey, ShareName, open, seal};
+use dstack_threshold::share_file::{SealingKey, ShareName, nonce_of};
 
-/// Purpose of the platform key that shares are sealed with.
+use crate::adapters::files::{Sealer, fresh_nonce};
+
+/// Purpose of the platform keys that shares are sealed with. The nonce of the file follows it.
 const PURPOSE_SHARES: &[u8] = b"DKMS-V1-SHARES";
 /// Purpose of the platform key that records are authenticated with.
 const PURPOSE_RECORDS: &[u8] = b"DKMS-V1-RECORDS";
@@ -30,16 +32,17 @@ pub(crate) struct Identity {
     pub(crate) node_key: Arc<NodeKey>,
     pub(crate) key_file: Arc<KeyFile>,
     /// Seals shares; `None` where the platform has no key bound to its measurement.
-    pub(crate) sealing: Option<Arc<SealingKey>>,
+    pub(crate) sealing: Option<Sealer>,
     /// Authenticates records.
     pub(crate) record_key: Option<Arc<RecordKey>>,
 }
 
-/// The file that shows that a node has taken part. It is written just before the first use of the node key.
+/// The file that shows that a node has taken part, with its keys if they can be sealed. It is first written just before they are used.
 pub(crate) struct KeyFile {
     path: PathBuf,
-    /// The content, until it is written.
-    unwritten: Mutex<Option<Vec<u8>>>,
+    sealing: Option<(Sealer, ShareName)>,
+    /// The public halves of the keys that the file stands for; `None` until it stands for this process.
+    written: Mutex<Option<Vec<[u8; 32]>>>,
     /// Whether this folder had no such file at the start of the process.
     is_first: bool,
 }
@@ -47,28 +50,26 @@ pub(crate) struct KeyFile {
 impl KeyFile {
     /// Whether neither this process nor an earlier one in its folder has used a key.
     pub(crate) fn is_unused(&self) -> bool {
-        self.is_first && self.unwritten.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+        self.is_first && self.written.lock().unwrap_or_else(PoisonError::into_inner).is_none()
     }
 
-    pub(crate) fn write(&self) -> anyhow::Result<()> {
-        let mut unwritten = self.unwritten.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(bytes) = &*unwritten {
-            crate::adapters::files::write_durably(&self.path, bytes)?;
+    pub(crate) fn write(&self, key: &NodeKey) -> anyhow::Result<()> {
+        let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = if self.sealing.is_some() { key.held() } else { vec![key.public()] };
+        if written.as_ref() == Some(&held) {
+            return Ok(());
         }
-        *unwritten = None;
+        let bytes = match &self.sealing {
+            Some((sealer, name)) => {
+                let first = fresh_nonce()?;
+                let mut unused = Some(first);
+                key.seal(&sealer(&first)?, name, || unused.take().map_or_else(fresh_nonce, Ok))?
+            }
+            None => format!("{}\n", hex::encode(key.public())).into_bytes(),
+        };
+        crate::adapters::files::write_durably(&self.path, &bytes)?;
+        *written = Some(held);
         Ok(())
-    }
-}
-
-/// The node key as the signer of HELLO messages.
-pub(crate) struct Signer(pub Arc<NodeKey>);
-
-impl HelloSigner for Signer {
-    fn node_key(&self) -> [u8; 32] {
-        self.0.public()
-    }
-    fn sign(&self, message: &[u8]) -> [u8; 64] {
-        self.0.sign(message)
     }
 }
 
@@ -85,16 +86,12 @@ impl Identity {
     pub(crate) fn open(device: &str, data_dir: &Path, cluster_id: &ClusterId, seat: Seat) -> anyhow::Result<Self> {
         let device: Arc<dyn Device> = crate::features::open_device(device).map_err(|error| anyhow::anyhow!("device: {error}"))?;
         let description = device.describe().map_err(|error| anyhow::anyhow!("device: {error}"))?;
-        let measurement = &description.measurement;
-        let platform_key = device.platform_key(PURPOSE_SHARES).map_err(|error| anyhow::anyhow!("device: {error}"))?;
-        let sealing = match &platform_key {
-            Some(key) => Some(Arc::new(SealingKey::derive(cluster_id, measurement, None, Some(key)).context("sealing key")?)),
-            None => None,
-        };
+        let seals = device.platform_key(PURPOSE_SHARES).map_err(|error| anyhow::anyhow!("device: {error}"))?.is_some();
+        let sealing = seals.then(|| sealer(Arc::clone(&device), *cluster_id, description.measurement));
         let records = device.platform_key(PURPOSE_RECORDS).map_err(|error| anyhow::anyhow!("device: {error}"))?;
         std::fs::create_dir_all(data_dir).with_context(|| format!("cannot create {}", data_dir.display()))?;
         crate::start::folder_owner::claim(data_dir, cluster_id, seat)?;
-        let (node_key, key_file) = node_key(data_dir, cluster_id, seat, sealing.as_deref())?;
+        let (node_key, key_file) = node_key(data_dir, cluster_id, seat, sealing.as_ref())?;
         let (node_key, key_file) = (Arc::new(node_key), Arc::new(key_file));
         if device.is_software() {
             tracing::warn!("this node's evidence comes from a SOFTWARE TEE: it protects nothing");
@@ -112,33 +109,35 @@ impl Identity {
     }
 }
 
+fn sealer(device: Arc<dyn Device>, cluster_id: ClusterId, measurement: Vec<u8>) -> Sealer {
+    Arc::new(move |nonce| {
+        let platform_key = device.platform_key(&[PURPOSE_SHARES, nonce].concat()).map_err(|error| anyhow::anyhow!("device: {error}"))?;
+        SealingKey::derive(&cluster_id, &measurement, None, platform_key.as_ref()).context("sealing key")
+    })
+}
+
 /// The node key: sealed in a file where the platform can seal, else made at each start.
-fn node_key(data_dir: &Path, cluster_id: &ClusterId, seat: Seat, sealing: Option<&SealingKey>) -> anyhow::Result<(NodeKey, KeyFile)> {
-    let key_file = |path: PathBuf, unwritten| KeyFile { is_first: !path.exists(), path, unwritten: Mutex::new(unwritten) };
-    let path = data_dir.join(NODE_KEY_FILE);
+fn node_key(data_dir: &Path, cluster_id: &ClusterId, seat: Seat, sealing: Option<&Sealer>) -> anyhow::Result<(NodeKey, KeyFile)> {
+    let path = data_dir.join(if sealing.is_some() { NODE_KEY_FILE } else { USED_KEY_FILE });
     // Its index is not known before admission; the file is named by the seat, which never changes here.
-    let name = ShareName::node_key(*cluster_id, NodeIndex(seat.0));
-    let Some(sealing) = sealing else {
-        let key = NodeKey::new(fresh()?);
-        let note = format!("{}\n", hex::encode(key.public())).into_bytes();
-        return Ok((key, key_file(data_dir.join(USED_KEY_FILE), Some(note))));
+    let sealing = sealing.map(|sealing| (Arc::clone(sealing), ShareName::node_key(*cluster_id, NodeIndex(seat.0))));
+    let is_first = !path.exists();
+    let Some((sealer, name)) = sealing.as_ref().filter(|_| !is_first) else {
+        return Ok((NodeKey::new(fresh()?), KeyFile { path, sealing, written: Mutex::default(), is_first }));
     };
-    if path.exists() {
-        let file = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        match open(sealing, &name, &file) {
-            Ok(seed) => return Ok((NodeKey::new(seed), key_file(path, None))),
-            Err(error) => bail!(
-                "{}: {error}. This folder was written by other code or on another machine; start it there, or move it away to join with a new key and \
-                 without a share (--accept-share-loss)",
-                path.display()
-            ),
+    let file = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    let key = sealer(&nonce_of(&file).unwrap_or_default())?;
+    match NodeKey::open(&key, name, &file) {
+        Ok(opened) => {
+            let written = Mutex::new(Some(opened.held()));
+            Ok((opened, KeyFile { path, sealing, written, is_first }))
         }
+        Err(error) => bail!(
+            "{}: {error}. This folder was written by other code or on another machine; start it there, or move it away to join with a new key and \
+             without a share (--accept-share-loss)",
+            path.display()
+        ),
     }
-    let key = NodeKey::new(fresh()?);
-    let mut nonce = [0u8; 24];
-    getrandom::fill(&mut nonce).context("randomness")?;
-    let sealed = seal(sealing, &name, key.seed(), nonce).to_vec();
-    Ok((key, key_file(path, Some(sealed))))
 }
 
 fn fresh() -> anyhow::Result<Secret<32>> {

@@ -27,7 +27,7 @@ use tracing::{info, warn};
 use super::assembly::{Kept, assemble, threads};
 use super::check::{definition, wrong_machine};
 use super::exit_status::FatalError;
-use super::identity::{Identity, Signer};
+use super::identity::Identity;
 use super::systemd::{self, NativeSocket};
 use super::{boot_record, forming, store};
 use crate::activity::CountingVerifier;
@@ -137,8 +137,9 @@ async fn live(
             tracing::error!(reason = %refusal, fix = refusal.code.fix(), "this is not the machine of the seat, so no node will admit it");
         }
     });
-    let hello =
-        HelloIdentity { cluster_id: definition.lineage_id(), seat: config.seat, signer: Arc::new(Signer(Arc::clone(&identity.node_key))) };
+    let device = Arc::clone(&evidence);
+    let attest = Arc::new(move |report_data| device.evidence(report_data));
+    let hello = HelloIdentity::new(definition.lineage_id(), config.seat, identity.node_key.public(), attest);
 
     // A short backoff, so that a restarted peer is reconnected at once.
     let peer_limits = PeerLimits { backoff_max: Duration::from_millis(250), ..PeerLimits::default() };

@@ -20,10 +20,10 @@ async fn two_nodes_learn_each_other() {
     let server = world.server(2, Default::default()).await;
     let peer = world.dialer(1).peer(server.address, Default::default());
     let measurement = hex::encode(world.tdx().measurement(&Measured::executable(NODE_BINARY)));
-    let key = hex::encode(node_key(1).verifying_key().to_bytes());
+    let key = hex::encode(node_key(1));
     assert_eq!(whoami(&peer).await.unwrap(), format!("seat 1 key {key} measurement {measurement}"));
     let (hello, identity) = peer.peer().await.unwrap();
-    assert_eq!((hello.seat.0, hello.node_key), (2, node_key(2).verifying_key().to_bytes()));
+    assert_eq!((hello.seat.0, hello.node_key), (2, node_key(2)));
     assert_eq!(hex::encode(identity.measurement()), measurement);
     assert!(identity.software_root());
     server.stop().await;
@@ -115,7 +115,7 @@ async fn nodes_must_show_a_certificate() {
     assert!(verdict_on(server.address, None, ALPN_NODE).await.is_err());
     assert!(verdict_on(server.address, None, b"unknown/1").await.is_err());
     let certificate = RawCertificate::with_evidence(|spki| bound_evidence(&world, spki));
-    assert!(verdict_on(server.address, Some(certificate), ALPN_NODE).await.unwrap().starts_with("DKMS-V1-HELL"));
+    assert!(verdict_on(server.address, Some(certificate), ALPN_NODE).await.unwrap().starts_with("DKMS-V2-HELL"));
     server.stop().await;
 }
 
@@ -145,7 +145,7 @@ async fn a_node_with_another_executable_is_refused() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
     let source = dstack_ratls::CertificateSource::new(world.certificate_of(b"another binary", 60 * SECOND));
-    let peer = world.dialer_with(hello(1), source, Default::default()).peer(server.address, Default::default());
+    let peer = world.dialer_with(world.hello(1), source, Default::default()).peer(server.address, Default::default());
     assert!(matches!(whoami(&peer).await.unwrap_err(), PeerError::RefusedByPeer { .. } | PeerError::Unreachable { .. }));
     server.stop().await;
 }

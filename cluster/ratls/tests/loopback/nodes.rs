@@ -1,28 +1,16 @@
 //! Node connections: HELLO, one kept connection, its end and renewal.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dstack_protocol::{ClusterId, Seat};
-use dstack_ratls::hello::ExpectedPeer;
+use dstack_ratls::hello::{Attest, CHALLENGE_AGE_MAX, ExpectedPeer};
 use dstack_ratls::peer_client::PeerLimits;
-use dstack_ratls::{HelloIdentity, HelloSigner, PeerError};
+use dstack_ratls::{HelloIdentity, PeerError};
 
 use crate::clock::{at_once, pass, until};
 use crate::world::*;
-
-/// Claims a key that it cannot sign with.
-struct Pretender([u8; 32]);
-
-impl HelloSigner for Pretender {
-    fn node_key(&self) -> [u8; 32] {
-        self.0
-    }
-
-    fn sign(&self, message: &[u8]) -> [u8; 64] {
-        node_key(66).sign(message)
-    }
-}
 
 fn hello_code(error: PeerError) -> &'static str {
     match error {
@@ -46,16 +34,60 @@ async fn wrong_hellos_are_refused_by_server_and_client() {
         }
     };
     let any = ExpectedPeer::default();
-    assert_eq!(outcome(hello(1), ExpectedPeer { seat: Some(Seat(2)), node_key: Some(node_key(2).node_key()) }).await, "accepted");
-    assert_eq!(outcome(hello(1), ExpectedPeer { seat: Some(Seat(3)), node_key: None }).await, "hello.seat");
-    assert_eq!(outcome(hello(1), ExpectedPeer { seat: None, node_key: Some([7; 32]) }).await, "hello.node_key");
-    assert_eq!(outcome(HelloIdentity { cluster_id: ClusterId([9; 32]), ..hello(1) }, any).await, "hello.cluster");
-    assert_eq!(outcome(hello(2), any).await, "hello.seat");
-    let pretender = HelloIdentity { signer: Arc::new(Pretender(node_key(3).node_key())), ..hello(3) };
-    assert_eq!(outcome(pretender, any).await, "refused by peer");
-    // The all-zero key is of small order: a signature that verifies for it exists, strict verification refuses it.
-    let weak = HelloIdentity { signer: Arc::new(Pretender([0; 32])), ..hello(3) };
-    assert_eq!(outcome(weak, any).await, "refused by peer");
+    assert_eq!(outcome(world.hello(1), ExpectedPeer { seat: Some(Seat(2)), node_key: Some(node_key(2)) }).await, "accepted");
+    assert_eq!(outcome(world.hello(1), ExpectedPeer { seat: Some(Seat(3)), node_key: None }).await, "hello.seat");
+    assert_eq!(outcome(world.hello(1), ExpectedPeer { seat: None, node_key: Some([7; 32]) }).await, "hello.node_key");
+    let of = |cluster_id, attest| HelloIdentity::new(cluster_id, Seat(3), node_key(3), attest);
+    assert_eq!(outcome(of(ClusterId([9; 32]), world.device("machine")), any).await, "hello.cluster");
+    assert_eq!(outcome(world.hello(2), any).await, "hello.seat");
+    assert_eq!(outcome(of(CLUSTER, world.device("the thief's machine")), any).await, "refused by peer");
+    let device = world.device("machine");
+    assert_eq!(outcome(of(CLUSTER, Arc::new(move |_| device([0; 64]))), any).await, "refused by peer");
+    server.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn whoever_leaves_a_node_with_all_its_keys_is_refused_at_the_next_challenge() {
+    let world = World::new();
+    let server = world.server(2, Default::default()).await;
+    let (has_left, quotes, device) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)), world.device("machine"));
+    let stolen = device([0; 64]);
+    let attest: Attest = Arc::new({
+        let (has_left, quotes) = (Arc::clone(&has_left), Arc::clone(&quotes));
+        move |report_data| {
+            quotes.fetch_add(1, Ordering::SeqCst);
+            if has_left.load(Ordering::SeqCst) { stolen.clone() } else { device(report_data) }
+        }
+    });
+    let dialer = world.dialer_with(HelloIdentity::new(CLUSTER, Seat(1), node_key(1), attest), world.source(), PeerLimits::default());
+    let connects = async || whoami(&dialer.peer(server.address, Default::default())).await.is_ok();
+
+    assert!(connects().await);
+    has_left.store(true, Ordering::SeqCst);
+    assert!(connects().await);
+    assert_eq!(quotes.load(Ordering::SeqCst), 1, "one piece of evidence serves while the challenge lasts");
+    pass(CHALLENGE_AGE_MAX).await;
+    assert!(!connects().await);
+    server.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_connection_is_opened_while_the_last_one_still_serves() {
+    let world = World::new();
+    let server = world.server(2, Default::default()).await;
+    let limits = PeerLimits { age_max: 2 * SECOND, ..PeerLimits::default() };
+    let peer = world.dialer_with(world.hello(1), world.source(), limits).peer(server.address, Default::default());
+    let running = tokio::spawn({
+        let peer = peer.clone();
+        async move { peer.post("/slow", "4000", 20 * SECOND).await }
+    });
+    server.slow_requests(1).await;
+
+    pass(Duration::from_millis(1900)).await;
+    whoami(&peer).await.unwrap();
+    server.holds(2).await;
+    pass(3 * SECOND).await;
+    assert_eq!(text(running.await.unwrap().unwrap()), "waited 4000");
     server.stop().await;
 }
 
@@ -85,7 +117,7 @@ async fn failures_are_told_apart_and_the_connection_comes_back() {
         answer_bytes_max: 1000,
         ..PeerLimits::default()
     };
-    let dialer = world.dialer_with(hello(1), world.source(), limits);
+    let dialer = world.dialer_with(world.hello(1), world.source(), limits);
     let server = world.server(2, Default::default()).await;
     let address = server.address;
     let peer = dialer.peer(address, Default::default());
@@ -111,7 +143,7 @@ async fn an_old_connection_is_replaced_and_its_requests_finish() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
     let limits = PeerLimits { age_max: Duration::from_millis(300), ..PeerLimits::default() };
-    let peer = world.dialer_with(hello(1), world.source(), limits).peer(server.address, Default::default());
+    let peer = world.dialer_with(world.hello(1), world.source(), limits).peer(server.address, Default::default());
     let running = tokio::spawn({
         let peer = peer.clone();
         async move { peer.post("/slow", "4000", 20 * SECOND).await }

@@ -42,7 +42,7 @@ impl Names {
     /// Seat 2, by its name.
     fn peer(&self, world: &World) -> PeerClient {
         let limits = PeerLimits { backoff_max: BACKOFF_MAX, ..PeerLimits::default() };
-        let dialer = world.dialer_with(hello(1), world.source(), limits).with_lookup(self.lookup());
+        let dialer = world.dialer_with(world.hello(1), world.source(), limits).with_lookup(self.lookup());
         dialer.peer(NAME, ExpectedPeer { seat: Some(Seat(2)), node_key: None })
     }
 }

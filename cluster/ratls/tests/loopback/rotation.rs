@@ -15,7 +15,7 @@ async fn rotation_drops_nothing_and_new_connections_see_the_new_key() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
     let client_source = dstack_ratls::CertificateSource::new(world.node_certificate(60 * SECOND));
-    let dialer = world.dialer_with(hello(1), Arc::clone(&client_source), Default::default());
+    let dialer = world.dialer_with(world.hello(1), Arc::clone(&client_source), Default::default());
     let kept = dialer.peer(server.address, Default::default());
     text(kept.post("/echo", "x", 5 * SECOND).await.unwrap());
 

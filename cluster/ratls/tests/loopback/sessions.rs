@@ -63,7 +63,8 @@ async fn a_session_is_no_node() {
     let node = Measured::executable(NODE_BINARY);
     let session =
         CertifiedIdentity::for_session((world.now())(), 60 * SECOND, &SESSION, |report_data| world.evidence(&node, report_data)).unwrap();
-    let peer = world.dialer_with(hello(1), CertificateSource::new(session), Default::default()).peer(server.address, Default::default());
+    let peer =
+        world.dialer_with(world.hello(1), CertificateSource::new(session), Default::default()).peer(server.address, Default::default());
     assert!(matches!(whoami(&peer).await.unwrap_err(), PeerError::RefusedByPeer { .. } | PeerError::Unreachable { .. }));
     server.stop().await;
 }

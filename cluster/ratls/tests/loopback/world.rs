@@ -13,13 +13,13 @@ use dstack_emulator::{Host, Measured, SoftwareRoots, Validity};
 use dstack_protocol::{ClusterId, Seat, UnixMillis};
 use dstack_ratls::attest_verifier::{Beacons, TrustMaterial};
 use dstack_ratls::client::{ClientDialer, ClientRequest};
+use dstack_ratls::hello::Attest;
 use dstack_ratls::peer_client::{PeerClient, PeerDialer, PeerLimits};
 use dstack_ratls::server::{ServerHandle, Setup};
 use dstack_ratls::{
     AttestVerifier, CertificateSource, CertifiedIdentity, ClientPeer, HelloIdentity, Limits, NodePeer, Now, PeerVerifier, Server,
 };
 use dstack_secret::Secret;
-use ed25519_dalek::SigningKey;
 use hyper::Method;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -94,6 +94,19 @@ impl World {
         self.tdx().evidence(measured, &report_data, (self.now())()).map_err(|error| error.to_string())
     }
 
+    /// The device of a node on `machine`.
+    pub fn device(&self, machine: &str) -> Attest {
+        let (host, now) = (Host::tdx(machine, &self.roots).unwrap(), self.now());
+        Arc::new(move |report_data| {
+            host.evidence(&Measured::executable(NODE_BINARY), &report_data, now()).map_err(|error| error.to_string())
+        })
+    }
+
+    /// A node on the machine of [`Self::source`].
+    pub fn hello(&self, seat: u16) -> HelloIdentity {
+        HelloIdentity::new(CLUSTER, Seat(seat), node_key(seat), self.device("machine"))
+    }
+
     pub fn node_certificate(&self, lifetime: Duration) -> CertifiedIdentity {
         self.certificate_of(NODE_BINARY, lifetime)
     }
@@ -133,7 +146,7 @@ impl World {
             now: self.now(),
             limits,
             verifier_threads: 2,
-            hello: hello(seat),
+            hello: self.hello(seat),
             node_router: node_router().layer(Extension(Arc::clone(&slow_begun))),
             client_router: client_router(),
         };
@@ -151,7 +164,7 @@ impl World {
         };
         let certificate = CertifiedIdentity::for_node((self.now())(), Duration::from_secs(3600), evidence).unwrap();
         self.dialer_with(
-            hello(seat),
+            HelloIdentity::new(CLUSTER, Seat(seat), node_key(seat), self.device(&format!("machine-{seat}"))),
             CertificateSource::new(certificate),
             PeerLimits { connect_timeout: PATIENCE, ..PeerLimits::default() },
         )
@@ -192,12 +205,8 @@ impl Running {
     }
 }
 
-pub fn node_key(seat: u16) -> SigningKey {
-    SigningKey::from_bytes(&[seat as u8; 32])
-}
-
-pub fn hello(seat: u16) -> HelloIdentity {
-    HelloIdentity { cluster_id: CLUSTER, seat: Seat(seat), signer: Arc::new(node_key(seat)) }
+pub fn node_key(seat: u16) -> [u8; 32] {
+    [seat as u8; 32]
 }
 
 fn node_router() -> Router {

@@ -66,7 +66,8 @@ fn admit(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result
     // An index is never reused for another node key, nor a key for another index.
     let known = state.admissions.values().filter_map(|row| Admitted::of(&row.admit.body).ok());
     let elsewhere = state.admits.keys().any(|(seat, key)| *key == body.node_key && *seat != body.seat);
-    if elsewhere || known.map(|other| other.node_key).any(|key| key == body.node_key) {
+    let is_signing = state.members.last_key_value().is_some_and(|(_, members)| members.signers.values().any(|key| *key == body.node_key));
+    if elsewhere || is_signing || known.map(|other| other.node_key).any(|key| key == body.node_key) {
         return Err(RefusalCode::Duplicate);
     }
     match state.latest_beacon {
@@ -213,7 +214,7 @@ fn seat_filled(state: &mut State, place: (Seat, [u8; 32])) {
 /// Makes the nodes of the filled seats the signers of a new members version.
 pub(super) fn begin_version(state: &mut State) {
     let version = if state.members.is_empty() { 0 } else { state.members_version.saturating_add(1) };
-    let signers = state.seats.values().map(|row| (row.index, row.node_key)).collect();
+    let signers = state.seats.values().filter_map(|row| Some((row.index, view::signing_keys(state, row.index).next()?.1))).collect();
     // This command's own leaf is the last of the old version.
     state.members.insert(version, Members { from_size: state.size.saturating_add(1), signers });
     state.members_version = version;
@@ -225,39 +226,35 @@ pub(super) fn drop_unseatable(state: &mut State) {
     state.admits.retain(|(seat, _), _| !closed.contains(seat));
 }
 
-/// Recomputes the seats and signers of a received state from its admissions and retirements, and compares them.
+/// Recomputes the seats and signers of a received state from its admissions, renewals and retirements, and compares them.
 ///
 /// After the first members version, each of them creates one version and needs a quorum of the previous one (architecture.md §7,
 /// "Snapshots"). So no two admissions vouch for each other, and a node that knows one version can verify all later ones.
-///
-/// Returns every node key that an index ever had.
-pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<BTreeMap<NodeIndex, BTreeSet<[u8; 32]>>, String> {
+pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<(), String> {
     let genesis = &state.genesis;
-    let last_founder = state.founder_index(Seat(genesis.n)).0;
-    let (mut keys, mut seats) = (BTreeMap::new(), BTreeMap::new());
-    let mut versions: Vec<BTreeMap<NodeIndex, [u8; 32]>> = Vec::new();
-    let (mut next_index, mut retired) = (last_founder.saturating_add(1), BTreeSet::new());
+    let mut next_index = state.founder_index(Seat(genesis.n)).0.saturating_add(1);
+    let mut replay = Replay::default();
     for (index, row) in &state.admissions {
         let wrong = |why: &str| Err(format!("snapshot: admission {index} {why}"));
         let Ok(body) = Admitted::of(&row.admit.body) else { return wrong("does not decode") };
         if row.admit.kind != MessageKind::Admit || !verifies(&body.node_key, &row.admit.signed_bytes(cluster_id), &row.admit.sig) {
             return wrong("is not signed by the key it brings");
         }
-        keys.entry(*index).or_insert_with(BTreeSet::new).insert(body.node_key);
         // The operators who signed the recovery vouch for the nodes of earlier lineages.
         if (1..=state.indices_used()).contains(&index.0) {
             continue;
         }
-        replay_retirements(state, cluster_id, &mut seats, &mut versions, &mut retired)?;
+        replay.until_next_admission(state, cluster_id)?;
+        let is_formed = !replay.versions.is_empty();
         let (grants, expected) =
-            if versions.is_empty() { (state.founders(), state.founder_index(body.seat).0) } else { (state.grants(), next_index) };
-        if grants.iter().all(|grant| grant.seat != body.seat) || retired.contains(&body.seat) || index.0 != expected {
+            if is_formed { (state.grants(), next_index) } else { (state.founders(), state.founder_index(body.seat).0) };
+        if grants.iter().all(|grant| grant.seat != body.seat) || replay.retired.contains(&body.seat) || index.0 != expected {
             return wrong("has an index that no admission gave it");
         }
-        next_index = next_index.saturating_add(u16::from(!versions.is_empty()));
+        next_index = next_index.saturating_add(u16::from(is_formed));
         let admit_hash = AdmitBody::digest(&row.admit.body);
         // At genesis all nodes vouch for each other, which proves nothing to an outsider.
-        if let Some(signers) = versions.last() {
+        if let Some(signers) = replay.versions.last() {
             let vouched = row.vouches.iter().filter(|(author, vouch)| {
                 let names = vouch.kind == MessageKind::Vouch && vouch.index == **author && vouch.body == admit_hash;
                 names && signers.get(author).is_some_and(|key| verifies(key, &vouch.signed_bytes(cluster_id), &vouch.sig))
@@ -267,45 +264,72 @@ pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<BT
                 return wrong(&format!("has {vouched} vouches of signers of its time, {need} needed"));
             }
         }
-        seats.insert(body.seat, SeatRow { index: *index, node_key: body.node_key, incarnation: body.incarnation });
-        if !versions.is_empty() || seats.len() == usize::from(genesis.n) {
-            versions.push(seats.values().map(|row| (row.index, row.node_key)).collect());
+        replay.seats.insert(body.seat, SeatRow { index: *index, node_key: body.node_key, incarnation: body.incarnation });
+        if is_formed || replay.seats.len() == usize::from(genesis.n) {
+            replay.begin_version();
         }
     }
-    replay_retirements(state, cluster_id, &mut seats, &mut versions, &mut retired)?;
-    if seats != state.seats || !retired.iter().eq(state.seating.retired.keys()) {
+    replay.until_next_admission(state, cluster_id)?;
+
+    if replay.seats != state.seats || !replay.retired.iter().eq(state.seating.retired.keys()) {
         return Err("snapshot: the seats are not those of its admissions".to_owned());
     }
     if hosts(state).map(|(_, host)| host).collect::<BTreeSet<_>>().len() != state.seats.len() {
         return Err("snapshot: one host fills two seats".to_owned());
     }
-    let last = u64::try_from(versions.len()).unwrap_or(u64::MAX).saturating_sub(1);
-    let same = (0..).zip(&versions).eq(state.members.iter().map(|(version, members)| (*version, &members.signers)));
+    if replay.renewals != state.renewals.range((state.lineage_number(), 0)..).count() {
+        return Err("snapshot: a renewal follows no members version".to_owned());
+    }
+    let last = u64::try_from(replay.versions.len()).unwrap_or(u64::MAX).saturating_sub(1);
+    let same = (0..).zip(&replay.versions).eq(state.members.iter().map(|(version, members)| (*version, &members.signers)));
     if !same || state.members_version != last || state.next_index.0 != next_index {
         return Err("snapshot: the signers are not those of its admissions".to_owned());
     }
-    Ok(keys)
+    Ok(())
 }
 
-/// Applies the retirements of a received state that follow the last of `versions` directly.
-fn replay_retirements(
-    state: &State,
-    cluster_id: &ClusterId,
-    seats: &mut BTreeMap<Seat, SeatRow>,
-    versions: &mut Vec<BTreeMap<NodeIndex, [u8; 32]>>,
-    retired: &mut BTreeSet<Seat>,
-) -> Result<(), String> {
-    while let Some((signers, version)) = versions.last().zip((versions.len() as u64).checked_sub(1))
-        && let Some((seat, retirement)) = state.seating.retired.iter().find(|(_, retirement)| retirement.members_version == version)
-    {
-        SignerSet::new(version, state.genesis.f, signers.clone())
-            .and_then(|signers| signers.verify_retirement(cluster_id, retirement))
-            .map_err(|error| format!("snapshot: the retirement of seat {seat}: {error}"))?;
-        if retirement.seat != *seat || seats.remove(seat).is_none() {
-            return Err(format!("snapshot: the retirement of seat {seat} is that of no filled seat"));
-        }
-        retired.insert(*seat);
-        versions.push(seats.values().map(|row| (row.index, row.node_key)).collect());
+/// The members of a received state, as far as they are verified.
+#[derive(Default)]
+struct Replay {
+    seats: BTreeMap<Seat, SeatRow>,
+    /// The keys that have replaced those of the Admits.
+    renewed: BTreeMap<NodeIndex, [u8; 32]>,
+    versions: Vec<BTreeMap<NodeIndex, [u8; 32]>>,
+    retired: BTreeSet<Seat>,
+    renewals: usize,
+}
+
+impl Replay {
+    fn begin_version(&mut self) {
+        let key_of = |row: &SeatRow| self.renewed.get(&row.index).copied().unwrap_or(row.node_key);
+        self.versions.push(self.seats.values().map(|row| (row.index, key_of(row))).collect());
     }
-    Ok(())
+
+    /// Applies the renewals and retirements that follow the last version directly.
+    fn until_next_admission(&mut self, state: &State, cluster_id: &ClusterId) -> Result<(), String> {
+        while let Some((signers, version)) = self.versions.last().zip((self.versions.len() as u64).checked_sub(1)) {
+            let signers = || SignerSet::new(version, state.genesis.f, signers.clone());
+            let retirement = state.seating.retired.iter().find(|(_, retirement)| retirement.members_version == version);
+
+            if let Some(row) = state.renewals.get(&(state.lineage_number(), version)) {
+                signers()
+                    .and_then(|signers| signers.renewed(cluster_id, state.genesis.f, &row.renewal))
+                    .map_err(|error| format!("snapshot: the renewal of members version {version}: {error}"))?;
+                self.renewed.extend(&row.renewal.keys);
+                self.renewals += 1;
+            } else if let Some((seat, retirement)) = retirement {
+                signers()
+                    .and_then(|signers| signers.verify_retirement(cluster_id, retirement))
+                    .map_err(|error| format!("snapshot: the retirement of seat {seat}: {error}"))?;
+                if retirement.seat != *seat || self.seats.remove(seat).is_none() {
+                    return Err(format!("snapshot: the retirement of seat {seat} is that of no filled seat"));
+                }
+                self.retired.insert(*seat);
+            } else {
+                break;
+            }
+            self.begin_version();
+        }
+        Ok(())
+    }
 }

@@ -17,6 +17,7 @@ use dstack_protocol::ceremony::Admitted;
 use dstack_protocol::governance::{Object, policy_hash};
 use dstack_protocol::limits::{ADOPTED_APPS_MAX, ASKED_APPS_MAX, BEACON_FRESH_MS_MAX};
 use dstack_protocol::policy::Rate;
+use dstack_protocol::renewal::KeyHistory;
 use dstack_protocol::state::{AdoptedRow, AppRow, Blob, BucketRow, State};
 use dstack_protocol::{ClusterId, NodeIndex, RefusalCode, Seat};
 
@@ -33,11 +34,10 @@ pub(crate) fn delegate(state: &mut State, body: &[u8]) {
 /// Adopts an app; a repetition changes nothing. A refusal comes with a retry hint in ms.
 pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, adopt: &Adopt) -> Result<(), (RefusalCode, u32)> {
     let refuse = |code| Err((code, 0));
-    let Some(signers) = view::signers(state) else { return refuse(RefusalCode::OutOfOrder) };
-    let Some(key) = signers.keys.get(&adopt.author) else { return refuse(RefusalCode::NotAdmitted) };
-    if !verifies(key, &adopt.signed_bytes(cluster_id), &adopt.sig) {
-        return refuse(RefusalCode::BadMessageSignature);
+    if state.members.is_empty() {
+        return refuse(RefusalCode::OutOfOrder);
     }
+    view::check_author(state, adopt.author, &adopt.signed_bytes(cluster_id), &adopt.sig).or_else(refuse)?;
     let Some(beacon) = state.beacons.get(&adopt.beacon_pos) else { return refuse(RefusalCode::UnknownBeacon) };
     if state.log_time.since(beacon.log_time) > BEACON_FRESH_MS_MAX {
         return refuse(RefusalCode::BeaconStale);
@@ -128,11 +128,7 @@ pub(crate) fn prune(state: &mut State) {
 }
 
 /// Checks that each adopted app in a snapshot has the delegation's policy and was adopted by an admitted node.
-pub(crate) fn check_snapshot(
-    state: &State,
-    cluster_id: &ClusterId,
-    keys: &std::collections::BTreeMap<dstack_protocol::NodeIndex, std::collections::BTreeSet<[u8; 32]>>,
-) -> Result<(), String> {
+pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId, keys: &KeyHistory) -> Result<(), String> {
     if let Some(hash) = state.delegation {
         let signed = state.governance.proofs.get(&Object::Delegation).is_some_and(|proof| policy_hash(&proof.action.body) == hash);
         if !signed {
@@ -141,7 +137,7 @@ pub(crate) fn check_snapshot(
     }
     for (app_id, row) in state.apps.iter() {
         let Some(AdoptedRow { adopt, since }) = &row.adopted else { continue };
-        let mut known = keys.get(&adopt.author).into_iter().flatten();
+        let mut known = keys.candidates(adopt.author, *since);
         let by_node = known.any(|key| verifies(key, &adopt.signed_bytes(cluster_id), &adopt.sig));
         if adopt.app_id != *app_id || state.delegation != Some(row.policy_hash) || *since > state.log_time || !by_node {
             return Err(format!("snapshot: app {app_id} was not adopted by a node under the delegation in force"));

@@ -17,7 +17,7 @@ use dstack_threshold::dkg::{CeremonyError, End, Progress, Stage};
 use dstack_threshold::group::{Group, Ristretto255};
 
 use super::{backup, epochs, generations};
-use crate::runs::{Replay, Runs, check_signature, verified_rows};
+use crate::runs::{Replay, Runs, check_new_signature, verified_rows};
 use crate::{seating, view};
 
 /// The generation that is due, with its roots that have yet to be generated. A new generation gets those of the one before.
@@ -210,7 +210,7 @@ fn message_of_attempt(
     if !parties.contains(&message.index) {
         return Err(RefusalCode::NotAHolder);
     }
-    check_signature(state, cluster_id, attempt, message)?;
+    check_new_signature(state, cluster_id, attempt, message)?;
     match message.kind {
         MessageKind::Challenge => {
             if message.inst != attempt.open.join_id(cluster_id) {

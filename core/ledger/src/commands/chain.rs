@@ -12,7 +12,7 @@ use crate::{seating, view};
 pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, signed: &SignedView) -> Result<(), RefusalCode> {
     let (SignedView { view: next, signatures }, (_, action_hash)) = (signed, state.chain().ok_or(RefusalCode::ChainUnset)?);
     let bytes = next.signed_bytes(cluster_id, &action_hash);
-    let has_signed = |(index, sig): &(_, [u8; 64])| view::key_in_force(state, *index).is_some_and(|key| view::verifies(&key, &bytes, sig));
+    let has_signed = |(index, sig): &(_, [u8; 64])| view::check_author(state, *index, &bytes, sig).is_ok();
     if signatures.len() < seating::threshold(state).into() || !signatures.iter().all(has_signed) {
         return Err(RefusalCode::BadMessageSignature);
     }

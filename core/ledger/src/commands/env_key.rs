@@ -11,6 +11,7 @@ use dstack_protocol::ceremony::Message;
 use dstack_protocol::env::{EnvAttempt, EnvKeyId, EnvPubBody, combiner};
 use dstack_protocol::governance::Object;
 use dstack_protocol::limits::{APP_EPOCHS_KEPT_MAX, ENV_ATTEMPTS_FREE};
+use dstack_protocol::renewal::KeyHistory;
 use dstack_protocol::state::{EnvRow, State};
 use dstack_protocol::upgrade::Format;
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, RefusalCode, RootTag, Wire};
@@ -42,7 +43,7 @@ fn put(state: &mut State, EnvKeyId { generation, app_id, app_epoch }: EnvKeyId, 
 
 /// Whether the row of `id` would be older than all that are kept. Its key may have been published, and whoever computed it again would
 /// learn a secret that files of that epoch are encrypted to.
-fn is_dropped(state: &State, EnvKeyId { generation, app_id, app_epoch }: EnvKeyId) -> bool {
+pub(crate) fn is_dropped(state: &State, EnvKeyId { generation, app_id, app_epoch }: EnvKeyId) -> bool {
     let name = (generation, app_id);
     let later = state.rotation.env_keys.range((name, app_epoch)..=(name, u32::MAX)).filter(|((_, epoch), _)| *epoch != app_epoch);
     app_epoch > 0 && later.count() >= APP_EPOCHS_KEPT_MAX
@@ -103,11 +104,10 @@ pub(crate) fn publish(state: &mut State, cluster_id: &ClusterId, message: &Messa
     if message.inst != [0; 32] {
         return Err(RefusalCode::UnknownInstance);
     }
-    let signers = view::signers(state).ok_or(RefusalCode::OutOfOrder)?;
-    let key = signers.keys.get(&message.index).ok_or(RefusalCode::NotAdmitted)?;
-    if !verifies(key, &message.signed_bytes(cluster_id), &message.sig) {
-        return Err(RefusalCode::BadMessageSignature);
+    if state.members.is_empty() {
+        return Err(RefusalCode::OutOfOrder);
     }
+    view::check_author(state, message.index, &message.signed_bytes(cluster_id), &message.sig)?;
     let is_known = |body: &EnvPubBody| body.app_epoch == 0 || state.format >= Format::GENERATIONS;
     let body = EnvPubBody::decode(&message.body).ok().filter(is_known).ok_or(RefusalCode::Malformed)?;
     allowed(state, body.generation, &body.app_id)?;
@@ -162,12 +162,8 @@ pub fn named(state: &State, index: NodeIndex) -> Vec<(EnvKeyId, EnvRow)> {
     state.env_rows().filter(|(_, row)| row.combiner == index && row.is_open(state.log_time)).map(|(id, row)| (id, row.clone())).collect()
 }
 
-/// Checks that every published key in a snapshot is signed by the named node, with a key that it was admitted with.
-pub(crate) fn check_snapshot(
-    state: &State,
-    cluster_id: &ClusterId,
-    keys: &std::collections::BTreeMap<NodeIndex, std::collections::BTreeSet<[u8; 32]>>,
-) -> Result<(), String> {
+/// Checks that every published key in a snapshot is signed by the named node, with a key that it has had.
+pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId, keys: &KeyHistory) -> Result<(), String> {
     use dstack_protocol::ceremony::MessageKind;
     for (id @ EnvKeyId { app_id, .. }, row) in state.env_rows() {
         if row.attempt == 0 || row.attempt_pos >= state.size {
@@ -177,7 +173,7 @@ pub(crate) fn check_snapshot(
         let body = EnvPubBody::decode(&message.body).map_err(|error| format!("snapshot: env key of app {app_id}: {error}"))?;
         let of_row = body.key_id() == id && body.attempt == row.attempt;
         let by_named = message.kind == MessageKind::EnvPub && message.inst == [0; 32] && message.index == row.combiner;
-        let mut known = keys.get(&message.index).into_iter().flatten();
+        let mut known = keys.candidates(message.index, row.since);
         if !of_row || !by_named || !known.any(|key| verifies(key, &message.signed_bytes(cluster_id), &message.sig)) {
             return Err(format!("snapshot: the env key of app {app_id} is not signed by the node that its attempt names"));
         }

@@ -16,7 +16,7 @@ use dstack_protocol::{ClusterId, Epoch, NodeIndex, RefusalCode, Seat, Wire as _}
 use super::{generations, old_shares};
 use crate::runs::Roots;
 use crate::seating;
-use crate::view::{self, verifies};
+use crate::view;
 
 /// The sharing of the oldest root `prf` in force. A resharing gives all roots of all generations the same holders.
 #[must_use]
@@ -142,8 +142,7 @@ pub(crate) fn switch(state: &mut State, attempt: AttemptRow, rows: Roots) {
 
 /// Verifies the signature of a node in force.
 fn check_author(state: &State, cluster_id: &ClusterId, message: &Message) -> Result<(), RefusalCode> {
-    let key = view::key_in_force(state, message.index).ok_or(RefusalCode::NotAdmitted)?;
-    if verifies(&key, &message.signed_bytes(cluster_id), &message.sig) { Ok(()) } else { Err(RefusalCode::BadMessageSignature) }
+    view::check_author(state, message.index, &message.signed_bytes(cluster_id), &message.sig)
 }
 
 pub(crate) fn live(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result<(), RefusalCode> {
@@ -210,7 +209,7 @@ pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<()
         let seat = |(index, live): (&NodeIndex, &Message)| {
             let author = Admitted::of(&state.admissions.get(index)?.admit.body).ok()?;
             let is_live = live.kind == MessageKind::Live && live.index == *index && live.body == body;
-            (is_live && verifies(&author.node_key, &live.signed_bytes(cluster_id), &live.sig)).then_some(author.seat)
+            (is_live && view::has_ever_signed(state, *index, &live.signed_bytes(cluster_id), &live.sig)).then_some(author.seat)
         };
         messages.iter().filter_map(seat).collect::<BTreeSet<Seat>>().len() == messages.len()
     };

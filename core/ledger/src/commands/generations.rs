@@ -117,7 +117,7 @@ pub(crate) fn record_app_epoch(state: &mut State, cluster_id: &ClusterId, proof:
     let AppEpochProof { app_id, app_epoch, signatures: [(first, _), (second, _)] } = *proof;
     state.app(&app_id)?;
     let bytes = AppEpochProof::signed_bytes(cluster_id, &app_id, app_epoch);
-    let has_signed = |(index, sig): &(_, [u8; 64])| view::key_in_force(state, *index).is_some_and(|key| view::verifies(&key, &bytes, sig));
+    let has_signed = |(index, sig): &(_, [u8; 64])| view::check_author(state, *index, &bytes, sig).is_ok();
     if view::seat_of(state, first) == view::seat_of(state, second) || !proof.signatures.iter().all(has_signed) {
         return Err(RefusalCode::BadMessageSignature);
     }

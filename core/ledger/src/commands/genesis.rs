@@ -60,6 +60,7 @@ pub(crate) fn state(definition: &ClusterDefinition, entry: EntryRow) -> State {
         chain_view: None,
         forgotten: BTreeMap::new(),
         challenges: BTreeMap::new(),
+        renewals: BTreeMap::new(),
         old_shares: BTreeMap::new(),
     };
     state.upgrade(Format::FOUNDING);

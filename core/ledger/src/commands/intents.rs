@@ -26,7 +26,7 @@ use dstack_protocol::{AppId, ClusterId, NodeIndex, RefusalCode, RootTag, UnixMil
 use crate::effect::Effect;
 use crate::leaves::{Draft, append, frontier};
 use crate::machine::Leaf;
-use crate::view::{self, verifies};
+use crate::view;
 
 /// The verdict on one intent of a batch.
 #[derive(Debug, Clone, Copy)]
@@ -48,8 +48,7 @@ pub(crate) struct Resolved {
 
 /// Whether the batch is signed by the node that it names, and that node is in force.
 pub(crate) fn is_signed(state: &State, cluster_id: &ClusterId, batch_signature: &BatchSignature) -> bool {
-    view::key_in_force(state, batch_signature.coordinator)
-        .is_some_and(|key| verifies(&key, &batch_signature.signed_bytes(cluster_id), &batch_signature.sig))
+    view::check_author(state, batch_signature.coordinator, &batch_signature.signed_bytes(cluster_id), &batch_signature.sig).is_ok()
 }
 
 /// Resolves the intents in order and takes their rate tokens. `by` is the verified batch signature.

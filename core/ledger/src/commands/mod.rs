@@ -17,6 +17,7 @@ pub mod governance;
 pub mod intents;
 pub mod old_shares;
 pub mod removal;
+pub mod renewal;
 pub mod retirement;
 pub mod signature;
 pub mod upgrade;

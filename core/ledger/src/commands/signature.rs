@@ -28,7 +28,7 @@ use dstack_protocol::sign::{Basis, ServerRequest, SignAsk, SignKey, SignObject, 
 use dstack_protocol::state::{AskRow, Blob, EnvRow, SignedRow, State};
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, Refusal, RefusalCode, Seat, UnixMillis};
 
-use crate::view::{self, verifies};
+use crate::view;
 
 /// An app's key was replaced, by the app's own claim or by another node's release. One of the nodes, or the app, reported a wrong key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,9 +45,13 @@ pub struct Replaced {
 
 /// Applies a signature request at leaf `pos`. Returns the position of the first equal request.
 pub(crate) fn ask(state: &mut State, cluster_id: &ClusterId, ask: &SignAsk, pos: u64) -> Result<u64, RefusalCode> {
-    let signers = view::signers(state).ok_or(RefusalCode::OutOfOrder)?;
-    let key = signers.keys.get(&ask.author).ok_or(RefusalCode::SignAuthor)?;
-    if !verifies(key, &ask.signed_bytes(cluster_id), &ask.sig) {
+    if state.members.is_empty() {
+        return Err(RefusalCode::OutOfOrder);
+    }
+    if !view::node_in_force(state, ask.author) {
+        return Err(RefusalCode::SignAuthor);
+    }
+    if !view::has_just_signed(state, ask.author, &ask.signed_bytes(cluster_id), &ask.sig) {
         return Err(RefusalCode::BadMessageSignature);
     }
     let beacon = state.beacons.get(&ask.beacon_pos).ok_or(RefusalCode::UnknownBeacon)?;
@@ -75,7 +79,7 @@ pub(crate) fn ask(state: &mut State, cluster_id: &ClusterId, ask: &SignAsk, pos:
     let asked = AskRow { pos, log_time: now, author: ask.author, object: ask.object.clone(), basis: ask.basis, attempts: 1 };
     row.open.insert(ask.author, asked);
     // Remove the rows of former nodes, which nothing renews.
-    let is_former = |key: &SignKey| matches!(key, SignKey::Server(_, index, _) if !signers.keys.contains_key(index));
+    let is_former = |key: &SignKey| matches!(key, SignKey::Server(_, index, _) if !view::node_in_force(state, *index));
     for key in state.server_rows().map(|(key, _)| *key).filter(is_former).collect::<Vec<_>>() {
         state.signatures.remove(&key);
     }

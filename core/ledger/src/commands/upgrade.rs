@@ -11,7 +11,7 @@ use dstack_protocol::state::State;
 use dstack_protocol::upgrade::{Format, Support};
 use dstack_protocol::{ClusterId, NodeIndex, RefusalCode, Seat};
 
-use crate::view::{self, verifies};
+use crate::view;
 
 /// The newest format of the node at `index`. One that has stated nothing knows the format in force, or it could not follow the log.
 #[must_use]
@@ -47,11 +47,13 @@ pub fn due(state: &State) -> Option<Format> {
 }
 
 pub(crate) fn support(state: &mut State, cluster_id: &ClusterId, support: &Support) -> Result<(), RefusalCode> {
-    let key = view::key_in_force(state, support.index).ok_or(RefusalCode::NotAdmitted)?;
+    if !view::node_in_force(state, support.index) {
+        return Err(RefusalCode::NotAdmitted);
+    }
     if statement_due(state, support.index, support.newest) != Some(Support { sig: [0; 64], ..*support }) {
         return Err(RefusalCode::OutOfOrder);
     }
-    if !verifies(&key, &support.signed_bytes(cluster_id), &support.sig) {
+    if !view::has_just_signed(state, support.index, &support.signed_bytes(cluster_id), &support.sig) {
         return Err(RefusalCode::BadMessageSignature);
     }
     state.builds.retain(|index, _| state.seats.values().any(|row| row.index == *index));
@@ -73,7 +75,7 @@ pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<()
     let is_signed = |row: &dstack_protocol::state::SeatRow| {
         state.builds.get(&row.index).is_none_or(|support| {
             (support.index, support.in_force) == (row.index, state.format)
-                && verifies(&row.node_key, &support.signed_bytes(cluster_id), &support.sig)
+                && view::has_ever_signed(state, row.index, &support.signed_bytes(cluster_id), &support.sig)
         })
     };
     state.seats.values().all(is_signed).then_some(()).ok_or_else(|| "snapshot: a node has not signed the format of its build".to_owned())

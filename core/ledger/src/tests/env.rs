@@ -149,3 +149,24 @@ fn a_published_key_survives_a_snapshot_and_a_forged_one_does_not() {
     assert!(change(&|row| row.attempt = 2).is_some());
     assert!(change(&|row| row.attempt_pos = u64::MAX).is_some());
 }
+
+#[test]
+fn no_snapshot_makes_a_published_key_of_a_live_app_droppable() {
+    let mut w = World::formed(Rate::DEFAULT);
+    w.publish_env(APP);
+    let (generation, mut own) = (dstack_protocol::Generation(0), w.state().clone());
+    let row = own.env_keys.get(&(generation, APP)).unwrap().clone();
+    own.rotation.env_keys.insert(((generation, APP), 1), row);
+    own.rotation.app_epochs.insert(APP, 1);
+    let is_lost = |forge: fn(&mut State)| {
+        let mut next = own.clone();
+        forge(&mut next);
+        crate::history::lost_keys(&own, &next).contains(&APP)
+    };
+    assert!(!is_lost(|_| {}));
+    assert!(is_lost(|next| drop(next.apps.remove(&APP))));
+    assert!(is_lost(|next| {
+        next.rotation.app_epochs.insert(APP, 2);
+        next.rotation.env_keys.retain(|_, _| false);
+    }));
+}

@@ -3,6 +3,7 @@
 mod generations;
 mod old_shares;
 mod recovery;
+mod renewal;
 mod roster;
 
 use std::collections::BTreeSet;
@@ -459,7 +460,7 @@ fn an_operators_request_causes_one_refresh_and_is_verified_in_a_snapshot() {
     let (state, cluster_id) = (nodes.w.state(), &nodes.w.cluster_id);
     assert_eq!((state.epoch, state.genesis.k), (Epoch(2), 2));
 
-    let context = provenance::Context { genesis: &state.genesis, cluster_id, clock_keys: &BTreeMap::new(), clocks_needed: 2 };
+    let context = provenance::Context { genesis: &state.genesis, cluster_id, clock_keys: &Default::default(), clocks_needed: 2 };
     let mut governance = state.governance.clone();
     assert_eq!(provenance::check(&governance, context), Ok(()));
     governance.proofs.get_mut(&Object::Shares).unwrap().approvals.clear();

@@ -16,6 +16,7 @@ use crate::governance::{Action, Approval, Mono, Object};
 use crate::ids::{AppId, Epoch, Generation, NodeIndex, RootTag, Seat, UnixMillis};
 use crate::limits::{COMMAND_BYTES_MAX, GENESIS_BYTES_MAX};
 use crate::release::{KeyClass, Mode};
+use crate::renewal::Renewal;
 use crate::roster::{Retirement, Roster};
 use crate::sign::{Basis, SignKey, SignObject};
 use crate::upgrade::{Format, Support};
@@ -182,6 +183,7 @@ macro_rules! canonical_enum {
     )*};
 }
 canonical_enum!(RootTag, Mode, KeyClass, AdoptBasis, Object, SignKey, SeatGrant, Basis, Custodians, Roster, Retirement, Support, Move);
+canonical_enum!(Renewal);
 
 impl<A: Canonical, B: Canonical> Canonical for (A, B) {
     fn put(&self, w: &mut Writer) {

@@ -22,7 +22,6 @@ use dstack_protocol::ceremony::{
 use dstack_protocol::command::{Command, Outcome};
 use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, GenesisAttestation, SeatGrant};
 use dstack_protocol::governance::{Action, ActionKind, Approval, Entry, Mono, Object, OperatorsBody};
-use dstack_protocol::hello::Hello;
 use dstack_protocol::log::{BeaconBody, CosignedTreeHead, Head, Reading, Record, RecordKind, SignedTreeHead};
 use dstack_protocol::policy::Rate;
 use dstack_protocol::possession::{Occasion, Possession};
@@ -191,7 +190,6 @@ plain! {
     Outcome { pos, code, retry_after_ms }
     Approval { operator, sig }
     Mono { index, elapsed_ms, sig }
-    Hello { cluster_id, seat, node_key, sig }
     Record { pos, log_time, epoch, kind, outcome, body_hash }
     Head { members_version, size, log_root, state_root }
     SignedTreeHead { head, index, sig }
@@ -240,7 +238,7 @@ impl DealBodyOf {
     fn body(s: &mut Source<'_>, point_bytes: usize) -> DealBody {
         let commitments = (0..=s.below(4)).map(|_| s.bytes(point_bytes, point_bytes)).collect();
         let shares: BTreeMap<NodeIndex, DealtShare> = s.list::<DealtShare>(0, 4).into_iter().map(|share| (share.to, share)).collect();
-        DealBody { commitments, possession: (Make::make(s), Make::make(s)), shares: shares.into_values().collect() }
+        DealBody { commitments, possession: (Make::make(s), Make::make(s)), authorship: None, shares: shares.into_values().collect() }
     }
 }
 
@@ -322,6 +320,7 @@ impl Variants for Command {
             15 => Self::Support(Make::make(s)),
             16 => Self::Upgrade(Make::make(s)),
             17 => Self::Removal(Make::make(s), Make::make(s)),
+            18 => Self::Renew(Make::make(s)),
             _ => Self::Adopt(Make::make(s)),
         }
     }

@@ -10,7 +10,7 @@ use dstack_protocol::env::{EnvAttempt, EnvPubBody};
 use dstack_protocol::generation::{Move, Succession};
 use dstack_protocol::genesis::{Genesis, GenesisAttestation};
 use dstack_protocol::governance::{Action, Entry, OperatorsBody};
-use dstack_protocol::hello::Hello;
+use dstack_protocol::hello::{Hello, HelloProof};
 use dstack_protocol::intent_batch::BatchSignature;
 use dstack_protocol::log::{BeaconBody, CosignedTreeHead, Head, Record, SignedTreeHead};
 use dstack_protocol::policy::AppPolicy;
@@ -18,6 +18,7 @@ use dstack_protocol::receipt::Receipt;
 use dstack_protocol::recovery::{Export, Landmark, Recover, RecoveryFile};
 use dstack_protocol::release::{Ask, Go, Intent, Out, PartialPlain, ReleaseRequest};
 use dstack_protocol::removal::RemovalRequest;
+use dstack_protocol::renewal::RenewalRequest;
 use dstack_protocol::resume::Resume;
 use dstack_protocol::roster::{Retirement, Roster, RosterProof};
 use dstack_protocol::rpc::{BeaconAnswer, ClockAsk, NodesAnswer, ReleaseAnswer, ReleaseAsk};
@@ -70,6 +71,8 @@ wire!(
     Entry,
     OperatorsBody,
     Hello,
+    HelloProof,
+    RenewalRequest,
     BeaconBody,
     Head,
     CosignedTreeHead,
@@ -237,7 +240,9 @@ pub(crate) fn layouts() -> Vec<Layout> {
         layout::<GenesisAttestation>("genesis-certificate"),
         layout::<Action>("action"),
         layout::<OperatorsBody>("operators-body"),
-        layout::<Hello>("hello"),
+        layout::<Hello>("hello-2"),
+        layout::<HelloProof>("hello-proof"),
+        layout::<RenewalRequest>("renewal-request"),
         layout::<Record>("record"),
         layout::<Head>("head"),
         layout::<SignedTreeHead>("signed-head"),
@@ -293,7 +298,7 @@ pub(crate) fn layouts() -> Vec<Layout> {
         0 "command-genesis", 1 "command-beacon", 2 "command-intents", 3 "command-ceremony", 4 "command-open", 5 "command-step",
         6 "command-governance", 7 "command-checkpoint", 8 "command-collateral",
         9 "command-sign", 10 "command-signed", 11 "command-env", 12 "command-adopt", 13 "command-recover", 14 "command-retire",
-        15 "command-support", 16 "command-upgrade", 17 "command-removal"));
+        15 "command-support", 16 "command-upgrade", 17 "command-removal", 18 "command-renew"));
     all.extend(variants!(SignObject:
         0 "sign-object-root-ca", 1 "sign-object-app-ca", 2 "sign-object-server", 3 "sign-object-generation",
         4 "sign-object-app-key", 5 "sign-object-env-key", 6 "sign-object-env-key-at", 7 "sign-object-sealed-env-key-at"));

@@ -1,6 +1,6 @@
 //! A dealer's contribution to a ceremony.
 //!
-//! A Deal holds commitments, a proof of possession and encrypted sub-shares. This module creates one and checks its public part.
+//! A Deal holds commitments, two proofs and encrypted sub-shares. This module creates one and checks its public part.
 //! Source: threshold.md §3 steps 1 and 2, §4.
 
 use std::collections::BTreeMap;
@@ -75,8 +75,9 @@ pub(super) fn deal<G: Group>(instance: &Instance<G>, dealer: NodeIndex, stream: 
     let c = possession_challenge::<G>(&inst, dealer, &commitment.constant(), &nonce.public());
     let z = polynomial.with_constant(|a| nonce.expose(|k| *k + c * *a)).expect("the threshold is at least 2");
 
-    let (shares, _) = encrypt(instance, dealer, &polynomial, stream);
-    let body = encode(&commitment, (G::encode_scalar(&c), G::encode_scalar(&z)), shares);
+    let (shares, ephemeral_scalars) = encrypt(instance, dealer, &polynomial, stream);
+    let unproven = assemble(&commitment, (G::encode_scalar(&c), G::encode_scalar(&z)), shares);
+    let body = authored::<Ristretto255>(&inst, dealer, unproven, &ephemeral_scalars, stream);
     DealPackage {
         commit: commit_hash(&inst, dealer, &body),
         body,
@@ -89,6 +90,8 @@ pub(super) fn deal<G: Group>(instance: &Instance<G>, dealer: NodeIndex, stream: 
 
 /// Deals `share` as the constant term of a fresh polynomial, and returns the body of the Deal.
 pub(super) fn reshare<G: Group>(instance: &Instance<G>, dealer: NodeIndex, share: SecretScalar<G>, stream: &mut Stream) -> Vec<u8> {
+    // The polynomial takes the share, and a secret scalar has no `clone`.
+    let secret = [share.times(G::scalar_from_u64(1))];
     let mut constant = Some(share);
     let polynomial = Polynomial::<G>::deal(instance.threshold(), || constant.take().unwrap_or_else(|| stream.scalar()));
     let (shares, ephemeral_scalars) = encrypt(instance, dealer, &polynomial, stream);
@@ -99,7 +102,42 @@ pub(super) fn reshare<G: Group>(instance: &Instance<G>, dealer: NodeIndex, share
     for (power, scalar) in powers(c).zip(&ephemeral_scalars) {
         z.accumulate(&scalar.times(power));
     }
-    encode(&polynomial.commit(), (c.to_bytes(), z.expose(Scalar::to_bytes)), shares)
+    let unproven = assemble(&polynomial.commit(), (c.to_bytes(), z.expose(Scalar::to_bytes)), shares);
+    authored::<G>(&instance.inst(), dealer, unproven, &secret, stream)
+}
+
+/// Encodes `deal` with a Schnorr signature by `secrets` over all its other fields: `R = k·G`, `z = k + Σ_m c^m·secret_m`.
+///
+/// Whoever can forge a state can put any Deal into it, in any name. With both proofs a Deal can come only from somebody who knows its
+/// constant and all its ephemeral scalars. Otherwise a forger could spoil one ciphertext of an honest Deal, and read the true sub-share
+/// with the key that the complaint publishes. Or he could invent a resharing in which only his victim's share is valid.
+pub(super) fn authored<G: Group>(
+    inst: &[u8; 32],
+    dealer: NodeIndex,
+    deal: DealBody,
+    secrets: &[SecretScalar<G>],
+    stream: &mut Stream,
+) -> Vec<u8> {
+    let mut z = stream.scalar::<G>();
+    let c = authorship_challenge::<G>(inst, dealer, &deal, &z.public());
+    for (power, secret) in powers(c).zip(secrets) {
+        z.accumulate(&secret.times(power));
+    }
+    DealBody { authorship: Some((G::encode_scalar(&c), z.expose(G::encode_scalar))), ..deal }.encode()
+}
+
+/// `H_s("DKMS-V1-AUTHOR" ‖ inst ‖ i(2) ‖ bd(the body without this proof) ‖ R)`.
+fn authorship_challenge<G: Group>(inst: &[u8; 32], dealer: NodeIndex, deal: &DealBody, r: &G::Element) -> G::Scalar {
+    let digest = body_digest(&DealBody { authorship: None, ..deal.clone() }.encode());
+    G::hash_to_scalar(&[b"DKMS-V1-AUTHOR", inst, &dealer.0.to_be_bytes(), &digest, G::encode(r).as_ref()])
+}
+
+/// `R = z·G − Σ_m c^m·P_m`
+fn proves_authorship<G: Group>(inst: &[u8; 32], dealer: NodeIndex, deal: &DealBody, points: &[G::Element]) -> bool {
+    let Some((Some(c), Some(z))) = deal.authorship.map(|(c, z)| (G::decode_scalar(&c), G::decode_scalar(&z))) else { return false };
+    let powers: Vec<G::Scalar> = powers(c).take(points.len()).collect();
+    let r = G::mul_base(&z) - G::sum_of_products_public(&powers, points);
+    authorship_challenge::<G>(inst, dealer, deal, &r) == c
 }
 
 /// Encrypts a sub-share to each holder. Also returns the ephemeral scalars.
@@ -121,9 +159,9 @@ fn encrypt<G: Group>(
     encrypted.unzip()
 }
 
-fn encode<G: Group>(commitment: &Commitment<G>, possession: ([u8; 32], [u8; 32]), shares: Vec<DealtShare>) -> Vec<u8> {
-    DealBody { commitments: commitment.points.iter().map(|point| G::encode(point).as_ref().to_vec()).collect(), possession, shares }
-        .encode()
+fn assemble<G: Group>(commitment: &Commitment<G>, possession: ([u8; 32], [u8; 32]), shares: Vec<DealtShare>) -> DealBody {
+    let commitments = commitment.points.iter().map(|point| G::encode(point).as_ref().to_vec()).collect();
+    DealBody { commitments, possession, authorship: None, shares }
 }
 
 /// `H2S("DKMS-V1-EPHEMERALS" ‖ inst ‖ i(2) ‖ { E_ij }* ‖ R)`, the challenge of a batched Schnorr proof (Gennaro et al., Asiacrypt 2004).
@@ -136,8 +174,8 @@ fn ephemerals_challenge(inst: &[u8; 32], dealer: NodeIndex, shares: &[DealtShare
 }
 
 /// `c, c², c³, …`
-fn powers(c: Scalar) -> impl Iterator<Item = Scalar> {
-    std::iter::successors(Some(c), move |power| Some(power * c))
+fn powers<S: Copy + std::ops::Mul<Output = S>>(c: S) -> impl Iterator<Item = S> {
+    std::iter::successors(Some(c), move |power| Some(*power * c))
 }
 
 /// `H_s("DKMS-V1-POP" ‖ inst ‖ i(2) ‖ C_i0 ‖ R)`.
@@ -149,6 +187,8 @@ fn possession_challenge<G: Group>(inst: &[u8; 32], dealer: NodeIndex, constant: 
 #[derive(Debug, Clone, PartialEq)]
 pub struct CheckedDeal<G: Group> {
     pub(super) digest: [u8; 32],
+    /// Whether it has a valid proof of authorship. Old backups lack one, so that is for its recipients to require.
+    pub(super) is_authored: bool,
     pub(super) commitment: Commitment<G>,
     pub(super) shares: BTreeMap<NodeIndex, SealedSubshare>,
 }
@@ -195,12 +235,16 @@ pub(super) fn check_public<G: Group>(instance: &Instance<G>, dealer: NodeIndex, 
             Ok((share.to, SealedSubshare { ephemeral, ct: share.ct }))
         })
         .collect::<Result<_, DealFault>>()?;
-    let is_proven = match instance.source() {
-        None => proves_constant::<G>(&instance.inst(), dealer, &deal, &commitment.constant()),
-        Some(source) if source.dealers.get(&dealer) != Some(&commitment.constant()) => return Err(DealFault::NotItsShare),
-        Some(_) => proves_ephemerals(&instance.inst(), dealer, &deal, &shares.values().map(|share| share.ephemeral).collect::<Vec<_>>()),
+    let (inst, constant) = (instance.inst(), commitment.constant());
+    let ephemerals: Vec<RistrettoPoint> = shares.values().map(|share| share.ephemeral).collect();
+    let (is_proven, is_authored) = match instance.source() {
+        None => {
+            (proves_constant::<G>(&inst, dealer, &deal, &constant), proves_authorship::<Ristretto255>(&inst, dealer, &deal, &ephemerals))
+        }
+        Some(source) if source.dealers.get(&dealer) != Some(&constant) => return Err(DealFault::NotItsShare),
+        Some(_) => (proves_ephemerals(&inst, dealer, &deal, &ephemerals), proves_authorship::<G>(&inst, dealer, &deal, &[constant])),
     };
-    if is_proven { Ok(CheckedDeal { digest: body_digest(body), commitment, shares }) } else { Err(DealFault::Possession) }
+    if is_proven { Ok(CheckedDeal { digest: body_digest(body), is_authored, commitment, shares }) } else { Err(DealFault::Possession) }
 }
 
 /// `R = z·B − c·C_i0`

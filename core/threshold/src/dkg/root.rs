@@ -5,13 +5,13 @@
 //! Never: mixes two groups.
 //! Source: threshold.md §0 "Roots", §3.
 
-use dstack_protocol::ceremony::{InstHolder, MessageKind, Open};
+use dstack_protocol::ceremony::{DealBody, InstHolder, MessageKind, Open};
 use dstack_protocol::genesis::CaAlgorithm;
 use dstack_protocol::{ClusterId, NodeIndex, RootTag};
 use dstack_secret::Secret;
 
 use crate::dkg::ceremony::{Ceremony, CeremonyError, Progress, Stage};
-use crate::dkg::deal::{DealPackage, deal, reshare};
+use crate::dkg::deal::{DealPackage, authored, deal, reshare};
 use crate::dkg::encryption::{EncryptionKey, Stream};
 use crate::dkg::instance::{Instance, InstanceError};
 use crate::dkg::public_sharing::PublicSharing;
@@ -124,6 +124,27 @@ impl RootRun {
     #[must_use]
     pub fn dealt(&self) -> Option<PublicSharing> {
         each!(self, run => run.deals().map(|(_, sharing)| PublicSharing::of(sharing)))
+    }
+
+    /// The dealers whose Deals lack a valid proof of authorship, once all are in. No holder may accept such a Deal, or complain about it.
+    #[must_use]
+    pub fn unproven_dealers(&self) -> Vec<NodeIndex> {
+        fn typed<G: Group>(run: &Ceremony<G>) -> Vec<NodeIndex> {
+            let deals = run.deals().into_iter().flat_map(|(deals, _)| deals);
+            deals.filter(|(_, deal)| !deal.is_authored).map(|(dealer, _)| *dealer).collect()
+        }
+        each!(self, run => typed(run))
+    }
+
+    /// The Deal `body` of a resharing with a new proof of authorship by `share`, as a dealer makes it who cheats. Only tests need that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn authored_again(&self, dealer: NodeIndex, share: &Secret<32>, body: &[u8], seed: Secret<64>) -> Option<Vec<u8>> {
+        fn again<G: Group>(run: &Ceremony<G>, dealer: NodeIndex, share: &Secret<32>, body: &[u8], seed: Secret<64>) -> Option<Vec<u8>> {
+            let (inst, deal) = (run.instance().inst(), DealBody::decode(body, G::ELEMENT_BYTES).ok()?);
+            Some(authored::<G>(&inst, dealer, deal, &[SecretScalar::from_secret(share)?], &mut Stream::new(seed, &inst)))
+        }
+        each!(self, run => again(run, dealer, share, body, seed))
     }
 
     /// As [`Ceremony::switched`].

@@ -12,6 +12,7 @@ use dstack_protocol::generation::AppEpochProof;
 use dstack_protocol::governance::{Entry as Governance, Object};
 use dstack_protocol::log::{BeaconBody, RecordKind};
 use dstack_protocol::release::Intent;
+use dstack_protocol::renewal::Renewal;
 use dstack_protocol::roster::Retirement;
 use dstack_protocol::sign::{SignAsk, Signed};
 use dstack_protocol::upgrade::Support;
@@ -198,6 +199,7 @@ fn content(kind: RecordKind, body: &[u8]) -> Option<Content> {
         }
         RecordKind::Admission => message(),
         RecordKind::Retirement => plain(None, format!("seat {} is retired", Retirement::decode(body).ok()?.seat)),
+        RecordKind::Renewal => plain(None, format!("{} nodes have new signing keys", Renewal::decode(body).ok()?.keys.len())),
         RecordKind::AppEpoch => {
             AppEpochProof::decode(body).ok().and_then(|it| plain(Some(it.app_id), format!("app epoch {} is confirmed", it.app_epoch)))
         }

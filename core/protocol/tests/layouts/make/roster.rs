@@ -1,7 +1,9 @@
-//! Generators of rosters, retirements and their proofs.
+//! Generators of the messages about members: rosters, retirements, renewals and HELLOs.
 
 use dstack_protocol::genesis::Genesis;
+use dstack_protocol::hello::{Hello, HelloProof};
 use dstack_protocol::removal::{RemovalProof, RemovalRequest};
+use dstack_protocol::renewal::{Occasion, Offer, Renewal, RenewalRequest};
 use dstack_protocol::resume::Resume;
 use dstack_protocol::roster::{Labels, Listing, PATIENCE_S_MIN, Retirement, Roster, RosterProof, Spread};
 use dstack_protocol::state::Seating;
@@ -65,5 +67,41 @@ impl Make for RosterProof {
 impl Make for Seating {
     fn make(s: &mut Source<'_>) -> Self {
         Self { roster: Make::make(s), since: Make::make(s), grants: Genesis::make(s).seats, retired: s.list(1, 2).into_iter().collect() }
+    }
+}
+
+impl Make for Hello {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { cluster_id: Make::make(s), seat: Make::make(s), node_key: Make::make(s), challenge: Make::make(s) }
+    }
+}
+
+impl Make for HelloProof {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { key: Make::make(s), sig: Make::make(s), evidence: s.bytes(0, 60) }
+    }
+}
+
+impl Make for Occasion {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { members_version: Make::make(s), epoch: Make::make(s) }
+    }
+}
+
+impl Make for Offer {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { key: Make::make(s), sig: Make::make(s), evidence: s.bytes(0, 60) }
+    }
+}
+
+impl Make for RenewalRequest {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { occasion: Make::make(s), offers: s.map(3) }
+    }
+}
+
+impl Make for Renewal {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { occasion: Make::make(s), keys: s.map(3), signatures: s.map(3) }
     }
 }

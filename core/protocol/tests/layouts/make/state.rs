@@ -153,6 +153,7 @@ impl Make for State {
             chain_view: None,
             forgotten: [].into(),
             challenges: [].into(),
+            renewals: [].into(),
             old_shares: [].into(),
             format: Format::FIRST,
             builds: s.map(1),

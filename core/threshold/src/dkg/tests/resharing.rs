@@ -127,3 +127,22 @@ fn parties_and_source_are_checked() {
     old.sharing.public_key.clone_from(&old.sharing.verification_keys[0].1);
     assert_eq!(old.open(CeremonyKind::Reshare, 2, 1..4).err(), Some(InstanceError::Source));
 }
+
+/// A complaint about such a Deal would publish the key of the honest dealer's true sub-share.
+#[test]
+fn a_deal_that_somebody_else_has_altered_is_unproven() {
+    let old = Shared::prf();
+    let unproven = |change: fn(&mut DealBody)| {
+        let mut run = old.open(CeremonyKind::Reshare, 2, 1..4).unwrap();
+        let mut deal = DealBody::decode(&old.deal(&run, 1), 32).unwrap();
+        change(&mut deal);
+        for (dealer, body) in [(1, deal.encode()), (2, old.deal(&run, 2))] {
+            run.apply(MessageKind::Deal, NodeIndex(dealer), &body).unwrap();
+        }
+        run.unproven_dealers()
+    };
+    assert_eq!(unproven(|_| {}), []);
+    assert_eq!(unproven(|deal| deal.shares[2].ct[0] ^= 1), [NodeIndex(1)]);
+    assert_eq!(unproven(|deal| deal.commitments[1] = deal.commitments[0].clone()), [NodeIndex(1)]);
+    assert_eq!(unproven(|deal| deal.authorship = None), [NodeIndex(1)]);
+}
