@@ -11,11 +11,11 @@
 //! Source: ADR 0024; ADR 0048; dstack/kms-api.md §4, §9.
 
 mod slots;
+mod survey;
 mod views;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use dstack_attest::VerifiedIdentity;
 use dstack_authority::chain::{ChainView, Topic};
@@ -28,7 +28,6 @@ use dstack_protocol::state::State;
 use dstack_protocol::{AppId, Generation, Refusal, RefusalCode, UnixMillis};
 use dstack_runtime::blocking;
 use tokio::sync::watch;
-use tracing::warn;
 
 pub use self::slots::Origin;
 use self::slots::{Slot, Slots};
@@ -42,8 +41,6 @@ const ABOUT_KEPT_MS: u64 = 30_000;
 const IDENTITY_KEPT_MS: u64 = 600_000;
 /// How often a query follows a view that has changed during it.
 const VIEWS_OF_A_QUERY_MAX: usize = 3;
-/// Interval of health checks while there are no queries.
-const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The recent availability of an authority.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -81,6 +78,8 @@ struct Inner {
     slots: Slots,
     health: Mutex<Health>,
     about: Mutex<Option<(UnixMillis, About)>>,
+    /// The result of the last survey, if it was a refusal.
+    obstacle: Mutex<Option<Refusal>>,
 }
 
 /// The result of a query; `None` while it is in flight.
@@ -194,6 +193,7 @@ impl OwnAuthority {
             slots: Slots::default(),
             health,
             about,
+            obstacle: Mutex::default(),
         }))
     }
 
@@ -274,9 +274,15 @@ impl OwnAuthority {
         Query::new(info, Operation::KmsServe, None, self.root_hashes())
     }
 
-    /// Checks that the authority allows this node to serve. A denial names the values to register.
+    /// Checks that the authority allows this node to serve.
     async fn check_node(&self) -> Result<(), Refusal> {
-        let Some(attest) = &self.0.attest_node else { return Ok(()) };
+        let Some(info) = self.attested_node().await? else { return Ok(()) };
+        self.ask(self.node_query(info.clone()), None).await.map(drop).map_err(|refusal| node_refusal(refusal, &info))
+    }
+
+    /// The description of this node, if the authority is to be asked about it.
+    async fn attested_node(&self) -> Result<Option<BootInfo>, Refusal> {
+        let Some(attest) = &self.0.attest_node else { return Ok(None) };
         let turn = attest.lock().await;
         let info = match self.known_node() {
             Some(info) => info,
@@ -292,15 +298,7 @@ impl OwnAuthority {
                 info
             }
         };
-        drop(turn);
-        match self.ask(self.node_query(info.clone()), None).await {
-            Err(refusal) if refusal.code == RefusalCode::AuthorityDenied => {
-                let BootInfo { mr_aggregated, device_id, os_image_hash, .. } = info;
-                let expected = format!("an approval of mrAggregated {mr_aggregated}, deviceId {device_id}, osImageHash `{os_image_hash}`");
-                Err(Refusal::new(RefusalCode::AuthorityNodeDenied, expected, refusal.got))
-            }
-            answer => answer.map(drop),
-        }
+        Ok(Some(info))
     }
 
     /// Obtains a permit from the authority.
@@ -403,50 +401,6 @@ impl OwnAuthority {
         lock(&self.0.health).clone()
     }
 
-    /// Checks the authority periodically, so that an operator learns of an outage before a guest does. Runs for the life of the node.
-    pub async fn watch(self) {
-        loop {
-            // Asking the contract would add views to the log of an idle cluster.
-            if let Some(views) = self.views().filter(|views| views.has_chain()) {
-                self.survey(views).await;
-                tokio::time::sleep(CHECK_INTERVAL).await;
-                continue;
-            }
-            self.0.authority.chain().inspect(|chain| chain.end_survey());
-            let was = self.health().failed.is_some();
-            if let Err(refusal) = self.about().await
-                && !was
-                && refusal.code != RefusalCode::Overloaded
-            {
-                warn!(code = %refusal.code, got = refusal.got, "the authority does not answer: what asks it is refused once its leases end");
-            }
-            if let Err(Refusal { code, expected, got, .. }) = self.check_node().await
-                && !matches!(
-                    code,
-                    RefusalCode::AuthorityUnavailable | RefusalCode::RootMissing | RefusalCode::ChainUnset | RefusalCode::NoGenesis
-                )
-            {
-                warn!(%code, expected, got, "the authority does not allow this node: it serves none of the authority's apps");
-            }
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        }
-    }
-
-    async fn survey(&self, views: &Views) {
-        let (known, surveyed) = (views.waiting_calls(), views.update_survey().await);
-        metrics::view(metrics::outcome(&surveyed));
-        match surveyed {
-            Ok(()) => self.note(&Ok(())),
-            Err(refusal) => {
-                warn!(code = %refusal.code, expected = refusal.expected, got = refusal.got, "the chain cannot be read");
-                self.note_failure(&refusal);
-            }
-        }
-        for call in views.waiting_calls().iter().filter(|call| !known.contains(call)) {
-            warn!(id = %call.id, target = %call.target, due_s = call.due_s, call = call.call, "a call to a contract waits for its delay");
-        }
-    }
-
     /// Asks at the newest view, and again if a newer one is applied meanwhile.
     async fn ask(&self, query: Query, origin: Option<Origin>) -> Result<Allowed, Refusal> {
         for _ in 0..VIEWS_OF_A_QUERY_MAX {
@@ -531,6 +485,15 @@ impl OwnAuthority {
             Ok(_) | Err(_) => *health = Health { answered: Some(now), failed: None },
         }
     }
+}
+
+/// Turns the denial of a node into a refusal that names the values to register.
+fn node_refusal(refusal: Refusal, BootInfo { mr_aggregated, device_id, os_image_hash, .. }: &BootInfo) -> Refusal {
+    if refusal.code != RefusalCode::AuthorityDenied {
+        return refusal;
+    }
+    let expected = format!("an approval of mrAggregated {mr_aggregated}, deviceId {device_id}, osImageHash `{os_image_hash}`");
+    Refusal::new(RefusalCode::AuthorityNodeDenied, expected, refusal.got)
 }
 
 fn internal(error: &dyn std::fmt::Display) -> Refusal {

@@ -5,6 +5,7 @@ pragma solidity 0.8.39;
 
 import {Ownable} from "@openzeppelin/contracts/access/Ownable.sol";
 import {Ownable2Step} from "@openzeppelin/contracts/access/Ownable2Step.sol";
+import {ERC1967Proxy} from "@openzeppelin/contracts/proxy/ERC1967/ERC1967Proxy.sol";
 import {UUPSUpgradeable} from "@openzeppelin/contracts/proxy/utils/UUPSUpgradeable.sol";
 
 struct AppBootInfo {
@@ -21,11 +22,19 @@ struct Result {
 
 interface IApp { function isAppAllowed(AppBootInfo calldata info) external view returns (bool, string memory); }
 
-function isUpToDate(AppBootInfo memory info) pure returns (bool) { return keccak256(bytes(info.tcbStatus)) == keccak256("UpToDate"); }
+function isSame(string memory a, string memory b) pure returns (bool) { return keccak256(bytes(a)) == keccak256(bytes(b)); }
+
+function isAmong(string memory value, string[] memory list) pure returns (bool) {
+    for (uint256 i = 0; i < list.length; i++) if (isSame(value, list[i])) return true;
+    return false;
+}
 
 abstract contract Owned is Ownable(address(1)), UUPSUpgradeable {
     /// By name of the list, epoch and value.
     mapping(bytes32 => mapping(uint256 => mapping(bytes32 => bool))) internal lists;
+
+    /// By platform: the accepted TCB statuses and advisories, encoded. Only contracts from 0.6.4 on can set them.
+    mapping(string => bytes) internal tcbRules;
 
     error EpochOutOfRange();
 
@@ -36,11 +45,24 @@ abstract contract Owned is Ownable(address(1)), UUPSUpgradeable {
         if (from > to || to >= end) revert EpochOutOfRange();
         for (uint256 epoch = from; epoch <= to; epoch++) lists[list][epoch][value] = allowed;
     }
+
+    function acceptsTcb(AppBootInfo memory info, string memory variant) internal view returns (bool) {
+        if (tcbRules[variant].length == 0) return isSame(info.tcbStatus, "UpToDate");
+        (string[] memory statuses, string[] memory advisories) = abi.decode(tcbRules[variant], (string[], string[]));
+        for (uint256 i = 0; i < info.advisoryIds.length; i++) if (!isAmong(info.advisoryIds[i], advisories)) return false;
+        return isAmong(info.tcbStatus, statuses);
+    }
 }
 
 abstract contract TwoSteps is Owned, Ownable2Step {
     function transferOwnership(address next) public virtual override(Ownable, Ownable2Step) { super.transferOwnership(next); }
     function _transferOwnership(address next) internal virtual override(Ownable, Ownable2Step) { super._transferOwnership(next); }
+}
+
+abstract contract WithTcbPolicy is TwoSteps {
+    function setTcbPolicy(string memory variant, string[] memory statuses, string[] memory advisories) external onlyOwner {
+        tcbRules[variant] = statuses.length == 0 ? bytes("") : abi.encode(statuses, advisories);
+    }
 }
 
 abstract contract AppRules is Owned {
@@ -50,8 +72,21 @@ abstract contract AppRules is Owned {
     function setAllowAnyDevice(bool value) external onlyOwner { allowAnyDevice = value; }
     function setRequireTcbUpToDate(bool value) external onlyOwner { requireTcbUpToDate = value; }
 
-    function judge(AppBootInfo memory info, uint256 epoch) internal view returns (bool, string memory) {
-        if (requireTcbUpToDate && !isUpToDate(info)) return (false, "TCB status is not up to date");
+    /// The code of a proxy is here, because the KMS contracts have no room for it.
+    function create(address first, bool anyDevice, bytes32 device, bytes32 compose) external returns (address) {
+        return address(new ERC1967Proxy(address(this), abi.encodeCall(this.initializeApp, (first, anyDevice, device, compose))));
+    }
+
+    function initializeApp(address first, bool anyDevice, bytes32 device, bytes32 compose) external {
+        require(owner() == address(0) && first != address(0));
+        _transferOwnership(first);
+        allowAnyDevice = anyDevice;
+        lists["device"][0][device] = device != 0;
+        lists["compose"][0][compose] = compose != 0;
+    }
+
+    function judge(AppBootInfo memory info, uint256 epoch, string memory variant) internal view returns (bool, string memory) {
+        if (requireTcbUpToDate && !acceptsTcb(info, variant)) return (false, "TCB status is not up to date");
         if (!lists["compose"][epoch][info.composeHash]) return (false, "Compose hash not allowed");
         if (!allowAnyDevice && !lists["device"][epoch][info.deviceId]) return (false, "Device not allowed");
         return (true, "");
@@ -63,11 +98,21 @@ abstract contract KmsRules is Owned {
     address public appImplementation;
     mapping(address => bool) public registeredApps;
 
-    function setGatewayAppId(string calldata value) external onlyOwner { gatewayAppId = value; }
-    function registerApp(address app) external { registeredApps[app] = true; }
+    event AppRegistered(address appId);
+    error AppImplementationNotSet();
 
-    function kmsReason(AppBootInfo memory info, uint256 epoch) internal view returns (string memory) {
-        if (!isUpToDate(info)) return "TCB status is not up to date";
+    function setGatewayAppId(string calldata value) external onlyOwner { gatewayAppId = value; }
+    function setAppImplementation(address value) external onlyOwner { appImplementation = value; }
+    function registerApp(address app) public { registeredApps[app] = true; emit AppRegistered(app); }
+
+    function deployAndRegisterApp(address first, bool, bool anyDevice, bytes32 device, bytes32 compose) external returns (address app) {
+        if (appImplementation == address(0)) revert AppImplementationNotSet();
+        app = AppRules(appImplementation).create(first, anyDevice, device, compose);
+        registerApp(app);
+    }
+
+    function kmsReason(AppBootInfo memory info, uint256 epoch, string memory variant) internal view returns (string memory) {
+        if (!acceptsTcb(info, variant)) return "TCB status is not up to date";
         if (!lists["os"][epoch][info.osImageHash]) return "OS image is not allowed";
         if (!lists["mr"][epoch][info.mrAggregated]) return "Aggregated MR not allowed";
         return lists["device"][epoch][info.deviceId] ? "" : "KMS is not allowed to boot on this device";
@@ -80,7 +125,7 @@ abstract contract KmsRules is Owned {
     }
 
     function isKmsAllowed(AppBootInfo calldata info) external view returns (bool, string memory reason) {
-        reason = kmsReason(info, 0);
+        reason = kmsReason(info, 0, "");
         return (bytes(reason).length == 0, reason);
     }
 
@@ -96,7 +141,7 @@ contract App05 is AppRules {
     function removeComposeHash(bytes32 value) external { set("compose", 0, 0, 1, value, false); }
     function addDevice(bytes32 value) external { set("device", 0, 0, 1, value, true); }
     function removeDevice(bytes32 value) external { set("device", 0, 0, 1, value, false); }
-    function isAppAllowed(AppBootInfo calldata info) external view returns (bool, string memory) { return judge(info, 0); }
+    function isAppAllowed(AppBootInfo calldata info) external view returns (bool, string memory) { return judge(info, 0, ""); }
 }
 
 contract Kms05 is KmsRules {
@@ -117,7 +162,7 @@ contract Kms060 is Kms05, TwoSteps {
 }
 
 /// The app of 0.6.4 and later. Only our own KMS contracts call `decide`.
-contract App064 is AppRules, TwoSteps {
+contract App064 is AppRules, WithTcbPolicy {
     uint256 public currentAppEpoch;
     bool public requireLaunchTicket;
 
@@ -125,7 +170,10 @@ contract App064 is AppRules, TwoSteps {
     function _transferOwnership(address next) internal override(Ownable, TwoSteps) { super._transferOwnership(next); }
     function addComposeHashAtEpochs(uint256 a, uint256 b, bytes32 value) external { set("compose", a, b, currentAppEpoch + 2, value, true); }
     function removeComposeHashAtEpochs(uint256 a, uint256 b, bytes32 value) external { set("compose", a, b, currentAppEpoch + 2, value, false); }
-    function addDeviceAtEpochs(uint256 a, uint256 b, bytes32 value) external { set("device", a, b, currentAppEpoch + 2, value, true); }
+    function addDeviceAtEpochs(uint256 a, uint256 b, bytes32 value) external {
+        require(value != 0, "invalid device ID");
+        set("device", a, b, currentAppEpoch + 2, value, true);
+    }
     function removeDeviceAtEpochs(uint256 a, uint256 b, bytes32 value) external { set("device", a, b, currentAppEpoch + 2, value, false); }
     function addLaunchTicket(bytes32 value, string calldata) external { set("ticket", 0, 0, 1, value, true); }
     function setRequireLaunchTicket(bool value) external onlyOwner { requireLaunchTicket = value; }
@@ -135,32 +183,58 @@ contract App064 is AppRules, TwoSteps {
         if (requireLaunchTicket && !lists["ticket"][0][request.ticket]) return (false, "Invalid launch ticket");
         uint256 epoch = request.appEpoch.isSet ? request.appEpoch.value : currentAppEpoch;
         if (epoch > currentAppEpoch) return (false, "Requested app epoch is not active");
-        return judge(request.info, epoch);
+        return judge(request.info, epoch, request.teeVariant);
     }
 
     function isAppAllowed(AppBootInfo calldata info) external view returns (bool, string memory) {
         if (currentAppEpoch > 0) return (false, "App epoch requires epoch-aware authorization");
-        return judge(info, 0);
+        return judge(info, 0, "");
     }
 }
 
-abstract contract KmsWithEpochs is KmsRules, TwoSteps {
+abstract contract KmsWithEpochs is KmsRules, WithTcbPolicy {
     bytes32[] private roots;
     uint256 private active;
+    /// How the SPKI of an uncompressed P-256 key begins.
+    bytes27 private constant P256 = 0x3059301306072a8648ce3d020106082a8648ce3d03010703420004;
+
+    error InvalidEpochCaPubkey();
+    error InvalidEpochK256Pubkey();
+    error EmptyEpochEvidenceUrl();
+    error InvalidRootEpochActivation();
+    error RootEpochChainHashMismatch();
+    error NotPendingRootEpoch();
 
     function transferOwnership(address next) public override(Ownable, TwoSteps) { super.transferOwnership(next); }
     function _transferOwnership(address next) internal override(Ownable, TwoSteps) { super._transferOwnership(next); }
-    function addOsImageHashAtEpochs(uint256 a, uint256 b, bytes32 value) external { set("os", a, b, roots.length, value, true); }
-    function removeOsImageHashAtEpochs(uint256 a, uint256 b, bytes32 value) external { set("os", a, b, roots.length, value, false); }
-    function addKmsAggregatedMrAtEpochs(uint256 a, uint256 b, bytes32 value) external { set("mr", a, b, roots.length, value, true); }
-    function addKmsDeviceAtEpochs(uint256 a, uint256 b, bytes32 value) external { set("device", a, b, roots.length, value, true); }
+    function addOsImageHashAtEpochs(uint256 a, uint256 b, bytes32 value) external { set("os", a, b, rows(), value, true); }
+    function removeOsImageHashAtEpochs(uint256 a, uint256 b, bytes32 value) external { set("os", a, b, rows(), value, false); }
+    function addKmsAggregatedMrAtEpochs(uint256 a, uint256 b, bytes32 value) external { set("mr", a, b, rows(), value, true); }
+    function addKmsDeviceAtEpochs(uint256 a, uint256 b, bytes32 value) external { set("device", a, b, rows(), value, true); }
     function rootEpochCount() external view returns (uint256) { return roots.length; }
     function currentRootEpoch() external view returns (uint256, bytes32) { return (active, roots[active]); }
-    function activateRootEpoch(uint256 epoch, bytes32 hash) external onlyOwner { require(roots[epoch] == hash); active = epoch; }
 
-    /// Unlike upstream's, it takes an Ed25519 root too, which spares the tests the slower key generation.
-    function registerRootEpoch(bytes calldata ca, bytes calldata k256, string calldata) external onlyOwner {
-        roots.push(keccak256(abi.encode(roots.length == 0 ? bytes32(0) : roots[roots.length - 1], roots.length, keccak256(ca), keccak256(k256))));
+    /// The lists of epoch 0 exist before its roots.
+    function rows() private view returns (uint256) { return roots.length == 0 ? 1 : roots.length; }
+
+    function registerRootEpoch(bytes calldata ca, bytes calldata k256, string calldata evidenceUrl) external onlyOwner {
+        if (ca.length != 91 || bytes27(ca) != P256) revert InvalidEpochCaPubkey();
+        if (k256.length != 33 || uint8(k256[0]) / 2 != 1) revert InvalidEpochK256Pubkey();
+        if (bytes(evidenceUrl).length == 0) revert EmptyEpochEvidenceUrl();
+        roots.push(keccak256(abi.encode(roots.length == 0 ? bytes32(0) : roots[roots.length - 1], keccak256(ca), keccak256(k256))));
+    }
+
+    function activateRootEpoch(uint256 epoch, bytes32 hash) external onlyOwner {
+        if (epoch != active + 1 || epoch >= roots.length) revert InvalidRootEpochActivation();
+        if (roots[epoch] != hash) revert RootEpochChainHashMismatch();
+        active = epoch;
+    }
+
+    /// Unlike upstream's, it keeps the lists of that epoch.
+    function popRootEpoch(uint256 epoch, bytes32 hash) external onlyOwner {
+        if (epoch <= active || epoch + 1 != roots.length) revert NotPendingRootEpoch();
+        if (roots[epoch] != hash) revert RootEpochChainHashMismatch();
+        roots.pop();
     }
 
     function currentAppEpoch(address app) public view returns (uint256) {
@@ -176,7 +250,7 @@ abstract contract KmsWithEpochs is KmsRules, TwoSteps {
         bool isOfApp = request.operation == keccak256("app_get_key") || request.operation == keccak256("app_get_cert");
         if (isKms ? request.operation != keccak256("kms_serve") : !isOfApp) r.reason = "Unknown operation";
         else if (epoch > active) r.reason = "Requested root epoch is not active";
-        else r.reason = isKms ? kmsReason(request.info, epoch) : appReason(request.info, epoch);
+        else r.reason = isKms ? kmsReason(request.info, epoch, request.teeVariant) : appReason(request.info, epoch);
         r.authorized = bytes(r.reason).length == 0;
         if (isKms || !r.authorized) return r;
         address app = request.info.appId;
@@ -195,6 +269,10 @@ contract Kms064 is KmsWithEpochs {
 }
 
 contract Kms065 is KmsWithEpochs {
+    string public sevSnpTcbRequirements;
+
+    /// It stands for a function that our tool does not know. The name is of 0.6.6, and the parameter is a guess.
+    function setSevSnpTcbRequirements(string calldata value) external onlyOwner { sevSnpTcbRequirements = value; }
     function authorizeApp(Request memory request) external view returns (Result memory) { return authorize(request, false); }
     function authorizeKms(Request memory request) external view returns (Result memory) { return authorize(request, true); }
 }

@@ -108,7 +108,12 @@ impl Views {
     }
 
     pub(super) fn has_chain(&self) -> bool {
-        matches!(self.in_force(), Ok(Some(_)))
+        self.chain_action().is_some()
+    }
+
+    /// The hash of the action that set the chain in force.
+    pub(super) fn chain_action(&self) -> Option<[u8; 32]> {
+        Some(self.in_force().ok()??.action_hash)
     }
 
     /// The view to judge by, or `None` if no chain is set. It does not wait, and renews a view that is half used in the background.
@@ -356,12 +361,17 @@ impl Views {
         }
     }
 
-    /// Checks the providers and reads the calls that wait, without writing to the log.
-    pub(super) async fn update_survey(&self) -> Result<(), Refusal> {
+    /// The blocks that this node's providers show now. No other node has signed them, and they are not written to the log.
+    pub(super) async fn observe_alone(&self) -> Result<ChainView, Refusal> {
         let InForce { settings, view: last, .. } = self.in_force()?.ok_or_else(unset)?;
         let view = self.with_chain(&settings, move |chain, settings| chain.observe(settings, last.as_ref())).await?;
         self.require_timely(&settings, &view)?;
-        self.with_chain(&settings, move |chain, settings| chain.survey(&ChainView { settings: settings.clone(), view })).await
+        Ok(ChainView { settings, view })
+    }
+
+    /// Reads the calls that wait at `view`.
+    pub(super) async fn update_survey(&self, view: ChainView) -> Result<(), Refusal> {
+        self.with_chain(&view.settings.clone(), move |chain, _| chain.survey(&view)).await
     }
 
     /// The calls that waited in the manager of the KMS contract at the last survey.

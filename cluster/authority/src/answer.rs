@@ -16,6 +16,7 @@ pub const TEXT_CHARS_MAX: usize = 256;
 const NO_ROOT: &str = "Root epoch not registered";
 const BAD_TICKET: &str = "Invalid launch ticket";
 const ROTATED: &str = "App epoch requires epoch-aware authorization";
+pub(crate) const UNKNOWN_APP: &str = "App not registered";
 /// The upgrade that a launch ticket needs.
 pub const FOR_TICKETS: &str = "authorizeApp of dstack 0.6.5 or later, which checks launch tickets";
 

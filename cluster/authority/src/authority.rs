@@ -13,18 +13,21 @@ use dstack_protocol::{AppId, Platform, UnixMillis};
 use dstack_secret::SecretBytes;
 use serde::Serialize;
 
-use crate::answer::{self, About, Allowed, FOR_TICKETS, Verdict};
+use crate::answer::{self, About, Allowed, FOR_TICKETS, UNKNOWN_APP, Verdict};
+use crate::boot_info::BootInfo;
 use crate::chain::{ChainReader, Peer};
 use crate::error::AuthorityError;
 use crate::http::Http;
 use crate::leases::Leases;
-use crate::query::{Api, ChainView, Query};
+use crate::query::{Api, ChainView, Operation, Query};
 use crate::snp_tcb;
 
 /// Longest lease, and therefore the longest time until a withdrawn approval stops counting.
 pub const LEASE_MAX: Duration = Duration::from_secs(300);
 /// Limit on concurrent lookups. The caller limits authorization requests, because it knows who causes them.
 const LOOKUPS_MAX: usize = 64;
+/// The app id of a node whose evidence has none.
+const NO_APP: AppId = AppId([0; 20]);
 
 /// Connection settings of an authority.
 pub struct Settings {
@@ -176,6 +179,10 @@ impl Authority {
         {
             query.info.tcb_status = snp_tcb::status(&minimums, query.info.snp_tcb)?.name();
         }
+        // To `dstack-auth`, a KMS is whoever has the address of the KMS contract as its app id. It judges the node by its measurement.
+        if query.operation == Operation::KmsServe && query.info.app_id == hex::encode(NO_APP.0) && self.api != Api::BootAuth {
+            query.info.app_id = hex::encode(self.kms_app_id()?.0);
+        }
         let (path, older_path) = query.operation.paths();
         if self.api != Api::BootAuth
             && let Some(body) = self.authorize.found(self.webhook()?.post(path, &json(&query)))?
@@ -188,16 +195,56 @@ impl Authority {
         Ok((None, answer::of_boot_auth(&self.webhook()?.post(older_path, &json(&query.info))?)))
     }
 
+    /// The address of the KMS contract that the webhook names, or zeros if it names none.
+    fn kms_app_id(&self) -> Result<AppId, AuthorityError> {
+        let address = match self.describe_webhook() {
+            Ok(about) => about.kms_contract_addr.trim().to_ascii_lowercase(),
+            // A webhook can decide without describing itself.
+            Err(AuthorityError::Status { status: 400..=499 } | AuthorityError::Answer { .. }) => return Ok(NO_APP),
+            Err(error) => return Err(error),
+        };
+        Ok(hex::FromHex::from_hex(address.trim_start_matches("0x")).map_or(NO_APP, AppId))
+    }
+
     /// Fetches the authority's description, for `GetMeta`.
     pub fn about(&self, view: Option<&ChainView>) -> Result<About, AuthorityError> {
         let _slot = RequestSlot::take(&self.lookups)?;
-        if let Some(view) = view {
-            return self.providers()?.about(view);
+        match view {
+            Some(view) => self.providers()?.about(view),
+            None => self.describe_webhook(),
         }
-        answer::parse(
-            &self.webhook()?.get()?,
-            "JSON with status, kmsContractAddr, gatewayAppId, appImplementation (strings) and chainId (number)",
-        )
+    }
+
+    fn describe_webhook(&self) -> Result<About, AuthorityError> {
+        let expected = "JSON with status, kmsContractAddr, gatewayAppId, appImplementation (strings) and chainId (number)";
+        answer::parse(&self.webhook()?.get()?, expected)
+    }
+
+    /// Checks that the authority could approve some guest of the cluster with these roots.
+    ///
+    /// # Errors
+    /// The error that every request would get, whatever its app.
+    pub fn check(&self, view: Option<&ChainView>, root_hashes: &[[u8; 32]]) -> Result<(), AuthorityError> {
+        if self.root_epoch(&self.about(view)?, root_hashes)?.is_some() || self.api == Api::BootAuth {
+            return Ok(());
+        }
+
+        // The description of an older authority has no root epoch, and neither has that of a newer webhook before one is registered.
+        let query = Query::new(BootInfo::placeholder(&NO_APP), Operation::AppGetKey, None, root_hashes.iter().copied());
+        let verdict = match view {
+            Some(view) => self.providers()?.decide(view, &query, self.api, None).map(drop),
+            None => self.authorize_placeholder(&query).map(drop),
+        };
+        match verdict {
+            Err(error @ (AuthorityError::Root { .. } | AuthorityError::Version { .. })) => Err(error),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// The webhook's verdict, or `None` if it predates `authorizeApp`. Such an answer never becomes a lease.
+    fn authorize_placeholder(&self, query: &Query) -> Result<Option<Verdict>, AuthorityError> {
+        let found = self.authorize.found(self.webhook()?.post(query.operation.paths().0, &json(query)))?;
+        found.map(|body| answer::of_authorize(&body, query)).transpose()
     }
 
     /// The root epoch that `about` names, if any, once its chain hash is among `root_hashes`. Does not block.
@@ -225,8 +272,22 @@ impl Authority {
         if let Some(view) = view {
             return self.providers()?.app_epoch(view, app_id);
         }
-        let found = self.app_epoch.found(self.webhook()?.get_at(&format!("app/0x{}", hex::encode(app_id.0))))?;
-        found.map_or(Ok(0), |body| answer::of_app(&body))
+        let unknown = || AuthorityError::Denied { reason: format!("{UNKNOWN_APP}: the authority has no epoch for {app_id}") };
+        match self.app_epoch.found(self.webhook()?.get_at(&format!("app/0x{}", hex::encode(app_id.0)))) {
+            Ok(found) => found.map_or(Ok(0), |body| answer::of_app(&body)),
+            // The route exists, so this 404 is the answer of `dstack-auth` for an app that it does not know.
+            Err(AuthorityError::Version { .. }) => Err(unknown()),
+            // `auth-eth` has one answer for such an app and for its own outage.
+            Err(AuthorityError::Status { status: 503 }) if self.denies_knowing(app_id) => Err(unknown()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Whether the webhook answers a request about this app, and denies it because the app is not registered.
+    fn denies_knowing(&self, app_id: &AppId) -> bool {
+        let query = Query::new(BootInfo::placeholder(app_id), Operation::AppGetKey, None, []);
+        let verdict = self.authorize_placeholder(&query);
+        matches!(verdict, Ok(Some((_, Err(AuthorityError::Denied { reason })))) if reason.eq_ignore_ascii_case(UNKNOWN_APP))
     }
 
     fn leases(&self) -> MutexGuard<'_, Leases> {

@@ -1,11 +1,11 @@
 //! Description of a guest for the authority.
 //!
-//! Never: includes a value that was not verified.
+//! Never: describes a guest by a value that was not verified.
 //! Source: dstack/kms-api.md §9.2; dstack/attestation.md §7.
 
 use dstack_attest::VerifiedIdentity;
 use dstack_attest::snp::ChipTcb;
-use dstack_protocol::Platform;
+use dstack_protocol::{AppId, Platform};
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
@@ -63,6 +63,25 @@ impl BootInfo {
     pub fn at_boot(identity: &VerifiedIdentity, os_image_hash: Option<[u8; 32]>) -> Option<Self> {
         Self::with(identity, os_image_hash, identity.mr_aggregated_at_boot(), identity.mr_system_at_boot(), &[])
             .filter(|_| names_an_app(identity))
+    }
+
+    /// A guest of this app that no authority approves, because its measurements are zeros. The denial tells what the authority knows.
+    pub(crate) fn placeholder(app_id: &AppId) -> Self {
+        let zeros = hex::encode([0; 32]);
+        Self {
+            tee_variant: "dstack-tdx",
+            mr_aggregated: zeros.clone(),
+            os_image_hash: zeros.clone(),
+            mr_system: zeros.clone(),
+            app_id: hex::encode(app_id.0),
+            compose_hash: zeros.clone(),
+            instance_id: String::new(),
+            device_id: zeros,
+            key_provider_info: String::new(),
+            tcb_status: "",
+            advisory_ids: Vec::new(),
+            snp_tcb: None,
+        }
     }
 
     /// The same guest under the device id of dstack KMS 0.5.x and 0.6.0, if that differs. Those versions derive an enclave's device id from

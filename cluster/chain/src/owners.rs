@@ -206,7 +206,8 @@ impl History {
         let scheduled = Manager::OperationScheduled::decode_raw_log(topics, data).ok().filter(|it| !self.waiting.contains_key(&it.id));
         let Some(Manager::OperationScheduled { id, caller, target, data, .. }) = scheduled else { return Ok(true) };
         let mut may_ask = || lookups.checked_sub(1).map(|left| *lookups = left).is_some();
-        let is_guarded = match functions::signature_of(&data).map(functions::selector) {
+        // Operators can give a role to a function that this program does not know, so the manager is asked about every selector.
+        let is_guarded = match data.first_chunk::<4>().copied() {
             Some(_) if !may_ask() => return Ok(false),
             Some(selector) => {
                 let role = panel.read(head, self.manager, &Manager::getTargetFunctionRoleCall { target, selector: selector.into() })?;

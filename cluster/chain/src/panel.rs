@@ -6,13 +6,14 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Instant;
 
 use dstack_authority::AuthorityError;
-use dstack_onchain::Address;
+use dstack_onchain::abi::Kms;
+use dstack_onchain::{Address, SolEvent as _};
 use dstack_protocol::chain::Block;
 use dstack_runtime::guard::THREAD_NAME_PREFIX;
 use serde_json::{Value, json};
 
 use super::proofs::Store;
-use super::provider::{Fault, Provider, lock, quantity};
+use super::provider::{Fault, Provider, bytes, list, lock, quantity};
 
 /// Providers of one chain, of which a quorum must agree.
 pub struct Panel {
@@ -160,6 +161,22 @@ impl Panel {
         self.agreed(("eth_getTransactionReceipt", json!([hash])), |receipt| {
             Ok(quantity(receipt?.get("status").unwrap_or(&Value::Null))? == 1)
         })
+    }
+
+    /// The app that the transaction with this hash has registered in the contract `kms`.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Chain`] until a quorum has its receipt.
+    pub fn registered_app(&self, hash: &str, kms: Address) -> Result<Option<Address>, AuthorityError> {
+        fn registration(log: &Value) -> Option<(Address, Address)> {
+            let (emitter, data): ([u8; 20], Vec<u8>) = (bytes(log.get("address")?).ok()?, bytes(log.get("data")?).ok()?);
+            let topic: [u8; 32] = bytes(log.pointer("/topics/0")?).ok()?;
+            Some((emitter.into(), Kms::AppRegistered::decode_raw_log([topic], &data).ok()?.app))
+        }
+        let registrations = self.agreed(("eth_getTransactionReceipt", json!([hash])), |receipt| {
+            Ok(Vec::from_iter(list(receipt?.get("logs"))?.iter().filter_map(registration)))
+        })?;
+        Ok(registrations.into_iter().find(|(emitter, _)| *emitter == kms).map(|(_, app)| app))
     }
 
     /// Fails with a sentence unless there is a contract at `address`.

@@ -10,6 +10,7 @@ mod audit;
 mod config;
 mod dstack;
 mod features;
+mod hardware_check;
 #[cfg(feature = "insecure-test-export")]
 mod insecure;
 mod limits;
@@ -18,7 +19,7 @@ mod services;
 mod start;
 mod tasks;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
@@ -40,12 +41,14 @@ static ALLOCATOR: dstack_secret::Wiping = dstack_secret::Wiping::system();
 #[command(
     name = "dstack-kms",
     version,
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
     after_help = "Example:\n  dstack-kms --config node-1.toml --check-config\n  dstack-kms --config node-1.toml\n\nEvery key of the file can be set by environment: DSTACK_KMS__NODE__LISTEN=127.0.0.1:7001\nDSTACK_KMS_ADMIN_TOKEN or ADMIN_API_TOKEN sets dstack.admin.auth_token where nothing else does.\n\nSIGTERM waits up to 60 s for the repair of another node; a second signal ends the node at once, with status 130.\n\nExit status: 0 ended in order, 1 a human must look, 74 the store failed (start again), 75 the disk is full (free space, start again)"
 )]
 struct Arguments {
     /// TOML file with sections [cluster] and [node].
-    #[arg(long)]
-    config: PathBuf,
+    #[arg(long, required = true)]
+    config: Option<PathBuf>,
     /// Check the configuration and every file that it names, print it with all defaults, and end.
     #[arg(long)]
     check_config: bool,
@@ -53,12 +56,25 @@ struct Arguments {
     /// finds its folder empty asks for this once; mount the true folder instead if there is one.
     #[arg(long)]
     accept_share_loss: bool,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// Test this machine's TEE and its vendor's services as a node would use them, and print a report without secrets.
+    #[command(after_help = "Example: sudo dstack-kms check-hardware gcp > report.txt")]
+    CheckHardware(hardware_check::Arguments),
 }
 
 fn main() -> ExitCode {
     dstack_secret::return_freed_memory();
     let arguments = Arguments::parse();
-    let status = match run(&arguments) {
+    let result = match (&arguments.command, &arguments.config) {
+        (Some(Command::CheckHardware(check)), _) => hardware_check::run(check),
+        (None, config) => config.as_deref().context("--config is missing").and_then(|config| run(config, &arguments)),
+    };
+    let status = match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!(reason = format!("{error:#}"), "node ends");
@@ -71,8 +87,8 @@ fn main() -> ExitCode {
     status
 }
 
-fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let loaded = Config::load(&arguments.config)?;
+fn run(config: &Path, arguments: &Arguments) -> anyhow::Result<()> {
+    let loaded = Config::load(config)?;
     if arguments.check_config {
         start::check::check(&loaded.config)?;
         print!("{}", loaded.effective);

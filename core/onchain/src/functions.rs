@@ -42,7 +42,8 @@ impl Role {
                  setRequireKmsLaunchTicket(bool) setAllowAnyDevice(bool) setRequireTcbUpToDate(bool) setAllowAnyTeeVariant(bool)
                  setAllowedTeeVariants(string[]) setGatewayAppId(string) setKmsInfo((bytes,bytes,bytes,bytes)) setKmsQuote(bytes)
                  setKmsEventlog(bytes) advanceAppEpoch(uint256) registerRootEpoch(bytes,bytes,string)
-                 activateRootEpoch(uint256,bytes32) popRootEpoch() setRootEpochEvidenceUrl(uint256,string)"
+                 activateRootEpoch(uint256,bytes32) popRootEpoch(uint256,bytes32) setRootEpochEvidenceUrl(uint256,string)
+                 setTcbPolicy(string,string[],string[])"
             }
             Self::Guardian => {
                 "removeComposeHashAtEpochs(uint256,uint256,bytes32) removeComposeHashAtEpoch(uint256,bytes32) removeComposeHash(bytes32)
@@ -84,11 +85,25 @@ pub fn signature_of(data: &[u8]) -> Option<&'static str> {
 }
 
 /// The functions that a command such as `add-compose-hash` stands for, the one of newer contracts first.
+///
+/// A whole signature stands for itself, because dstack adds functions faster than this list follows.
 #[must_use]
-pub fn named(command: &str) -> Vec<&'static str> {
+pub fn named(command: &str) -> Vec<&str> {
+    if is_signature(command) {
+        return vec![command];
+    }
     let wanted = command.replace('-', "").replace("osimagehash", "osimage");
     let stem = |signature| name(signature).trim_end_matches("AtEpochs").to_ascii_lowercase().replace("osimagehash", "osimage");
     all().filter(|signature| stem(signature) == wanted).collect()
+}
+
+/// Whether `text` is a signature in the one spelling whose hash is the selector. With a blank, or `uint` for `uint256`, it is not.
+#[must_use]
+pub fn is_signature(text: &str) -> bool {
+    let function = name(text);
+    let is_identifier = !function.is_empty() && function.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    let spelled = |types: Vec<DynSolType>| Vec::from_iter(types.iter().map(DynSolType::to_string)).join(",");
+    is_identifier && parameters(text).is_some_and(|types| text == format!("{function}({})", spelled(types)))
 }
 
 fn parameters(signature: &str) -> Option<Vec<DynSolType>> {
@@ -123,6 +138,12 @@ pub fn describe(data: &[u8]) -> String {
     let Some(signature) = signature_of(data) else {
         return format!("unknown function 0x{} ({} bytes)", hex::encode(data.get(..4).unwrap_or(data)), data.len());
     };
+    describe_as(signature, data)
+}
+
+/// As [`describe`], for a call whose signature the caller knows.
+#[must_use]
+pub fn describe_as(signature: &str, data: &[u8]) -> String {
     let arguments = data.get(4..).filter(|arguments| arguments.len() <= DESCRIBED_BYTES_MAX);
     match parameters(signature).zip(arguments).and_then(|(types, arguments)| DynSolType::Tuple(types).abi_decode_params(arguments).ok()) {
         Some(values) => format!("{}{}", name(signature), words(&values)),
@@ -160,6 +181,15 @@ mod tests {
             .split_whitespace()
         {
             assert!(signature_of(&hex::decode(theirs).unwrap()).is_some(), "{theirs}");
+        }
+    }
+
+    #[test]
+    fn a_function_that_is_not_listed_is_named_by_its_exact_signature() {
+        assert!(all().all(is_signature));
+        assert_eq!(named("setLimit(uint256,string[])"), ["setLimit(uint256,string[])"]);
+        for other in ["setLimit(uint)", "setLimit(uint256, bool)", "setLimit(uint256 limit)", "(bool)", "set limit(bool)", "setLimit"] {
+            assert_eq!(named(other), [""; 0], "{other}");
         }
     }
 

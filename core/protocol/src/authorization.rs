@@ -95,12 +95,14 @@ pub struct KeyEpochs {
 }
 
 /// The chain hash of each root epoch from 0 on, over its root CA's SPKI in DER and the compressed key of its root `id`.
+///
+/// Each hash covers the one before, which fixes its position. The number of the epoch is no input, although a draft of dstack had it.
 pub fn root_chain_hashes(roots: impl IntoIterator<Item = (Vec<u8>, [u8; 33])>) -> Vec<[u8; 32]> {
-    let link = |previous: &mut [u8; 32], (epoch, (ca_spki, k256)): (u32, (Vec<u8>, [u8; 33]))| {
-        *previous = keccak256(&[previous.as_slice(), &[0; 28], &epoch.to_be_bytes(), &keccak256(&[&ca_spki]), &keccak256(&[&k256])]);
+    let link = |previous: &mut [u8; 32], (ca_spki, k256): (Vec<u8>, [u8; 33])| {
+        *previous = keccak256(&[previous.as_slice(), &keccak256(&[&ca_spki]), &keccak256(&[&k256])]);
         Some(*previous)
     };
-    (0..).zip(roots).scan([0; 32], link).collect()
+    roots.into_iter().scan([0; 32], link).collect()
 }
 
 #[cfg(test)]
@@ -115,7 +117,7 @@ mod tests {
                     ce95936f3e7f80d195f879e28e1b144ef37ac9ab8e36a690cbf930b775897b27";
         let k256 = "023c72addb4fdf09af94f0c94d7fe92a386a7e70cf8a1d85916386bb2535c7b1b1";
         let hash = root_chain_hashes([(hex::decode(spki).unwrap(), hex::decode(k256).unwrap().try_into().unwrap())])[0];
-        assert_eq!(hex::encode(hash), "f72b2e5e14f54d3e5b8c2e019ac41109b87d70a9f2db05aff5aa20a467ff0994");
+        assert_eq!(hex::encode(hash), "df03b928bb27dd9fe8790478d5848b622b56fa743d4d477b3d83c16eee840d70");
     }
 
     #[test]

@@ -25,6 +25,11 @@ pub const CHAIN_ID: u64 = 31_337;
 pub const HOSTS: [&str; 3] = ["127.0.0.1", "127.0.0.2", "127.0.0.3"];
 /// The well-known key of anvil's first account, which owns every contract at first.
 pub const FIRST_KEY: &str = "ac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80";
+/// The root keys of dstack/0.6.7.md §13, and the chain hash that upstream's contract gives them as epoch 0.
+pub const CA_PUBKEY: &str = "3059301306072a8648ce3d020106082a8648ce3d0301070342000491f50522407ce29dce3ed7d31a15d80c1c42f13a23552d2b33a0ce09ee11e4\
+                             7bce95936f3e7f80d195f879e28e1b144ef37ac9ab8e36a690cbf930b775897b27";
+pub const K256_PUBKEY: &str = "023c72addb4fdf09af94f0c94d7fe92a386a7e70cf8a1d85916386bb2535c7b1b1";
+pub const CHAIN_HASH: &str = "df03b928bb27dd9fe8790478d5848b622b56fa743d4d477b3d83c16eee840d70";
 const PATIENCE: Duration = Duration::from_secs(60);
 
 type Result<T> = std::result::Result<T, ClusterError>;
@@ -173,7 +178,9 @@ impl Anvil {
     /// The contracts of dstack `0.5`, `0.6.0`, `0.6.4` or `0.6.5`.
     pub fn contracts(&self, version: &str) -> Result<Contracts> {
         let number = version.replace('.', "");
-        let (kms, app) = (self.proxied(&format!("Kms{number}"))?, self.proxied(&format!("App{}", number.replace("065", "064")))?);
+        let app_name = format!("App{}", number.replace("065", "064"));
+        let (kms, app) = (self.proxied(&format!("Kms{number}"))?, self.proxied(&app_name)?);
+        self.rpc.send(kms, "setAppImplementation(address)", &[&self.create(&app_name, "()", &[])?.to_string()])?;
         self.rpc.send(kms, "registerApp(address)", &[&app.to_string()])?;
         self.rpc.send(app, "setAllowAnyDevice(bool)", &["true"])?;
         Ok(Contracts { kms, app })

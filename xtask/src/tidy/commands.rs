@@ -19,10 +19,11 @@ const REPOSITORY: &str = "sh repository";
 
 /// The blocks that no test runs: page, section and kind. A row stands for one block.
 const EXEMPT: &[(&str, &str, &str)] = &[
-    // They need a guest with its disk, a gateway, and an enclave's vsock.
+    // They need a guest with its disk, a gateway, an enclave's vsock, or hardware.
     ("agent.md", "`dstack-util setup`", NEEDS_TEE),
     ("agent.md", "Other subcommands", NEEDS_TEE),
     ("agent.md", "In a Nitro enclave", NEEDS_TEE),
+    ("checked.md", "If you have real hardware", NEEDS_TEE),
     ("clouds.md", "On AWS", NEEDS_CLOUD),
     // They build the workspace, and run for minutes.
     ("adr/0001-storage-engine.md", "Trials", REPOSITORY),

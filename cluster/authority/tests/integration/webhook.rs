@@ -391,7 +391,7 @@ fn boot_auth_is_asked_only_without_a_ticket_and_where_the_newer_route_never_exis
 #[test]
 fn the_current_epochs_count_only_for_these_roots() {
     let epoch = |current: u32| ok(&json!({"currentAppEpoch": current}).to_string());
-    let (authority, requests) = scripted(Api::Auto, vec![status(404), epoch(0), epoch(2), status(404), status(503), ok("{}")]);
+    let (authority, requests) = scripted(Api::Auto, vec![status(404), epoch(0), epoch(2), status(404), status(500), ok("{}")]);
     let check = || authority.app_epoch(&AppId([0x44; 20]), None);
     assert_eq!([check(), check(), check()], [Ok(0), Ok(0), Ok(2)]);
     assert!([check(), check(), check()].iter().all(Result::is_err));
@@ -410,6 +410,59 @@ fn the_current_epochs_count_only_for_these_roots() {
     for (epoch, hash) in [(0, "ef"), (1, "ab"), (2, "ef")] {
         assert!(matches!(root(Api::Auto, epoch, hash), Err(AuthorityError::Root { .. })), "{epoch}");
     }
+}
+
+fn about(kms_contract_addr: &str, root_hash: Option<&str>) -> Option<String> {
+    let about = json!({
+        "status": "ok", "kmsContractAddr": kms_contract_addr, "gatewayAppId": "", "chainId": 1, "appImplementation": "",
+        "rootEpoch": root_hash.map(|_| 0), "rootEpochHash": root_hash.map(|byte| byte.repeat(32)),
+    });
+    ok(&about.to_string())
+}
+
+fn denial(reason: &str) -> Option<String> {
+    authorized(json!({"authorized": false, "rejectionReason": reason}))
+}
+
+#[test]
+fn an_unknown_app_is_no_outage() {
+    let look_up = |api, answers| scripted(api, answers).0.app_epoch(&AppId([0x44; 20]), None).unwrap_err();
+    for error in [look_up(Api::Auto, vec![status(503), denial("App not registered")]), look_up(Api::Authorize, vec![status(404)])] {
+        assert!(!error.is_temporary() && error.to_string().starts_with("App not registered"), "{error}");
+    }
+    // A contract names epoch 0 with each of its own denials, so only that one reason may count.
+    for second in [status(503), denial("OS image is not allowed"), authorized(json!({}))] {
+        assert_eq!(look_up(Api::Auto, vec![status(503), second]), AuthorityError::Status { status: 503 });
+    }
+}
+
+#[test]
+fn a_node_without_an_app_id_has_that_of_the_kms_contract() {
+    let sent = |own: &str, mut answers: Vec<_>| {
+        answers.push(authorized(json!({})));
+        let (authority, requests) = scripted(Api::Auto, answers);
+        authority.ask(&Query::new(BootInfo { app_id: own.repeat(20), ..info() }, Operation::KmsServe, None, ROOT), NOW).unwrap();
+        requests.try_iter().last().unwrap().body.parse::<Value>().unwrap()["appId"].clone()
+    };
+    assert_eq!(sent("00", vec![about(&format!("0x{}", "AB".repeat(20)), None)]), "ab".repeat(20));
+    assert_eq!(sent("44", Vec::new()), "44".repeat(20), "an app id from evidence is never replaced");
+    for nameless in [about("", None), status(404)] {
+        assert_eq!(sent("00", vec![nameless]), "00".repeat(20));
+    }
+}
+
+#[test]
+fn an_authority_that_would_refuse_every_app_is_found_without_a_guest() {
+    let check = |api, answers| scripted(api, answers).0.check(None, &[[0xab; 32]]);
+    assert_eq!(check(Api::Auto, vec![about("", Some("ab"))]), Ok(()));
+    assert_eq!(check(Api::Auto, vec![about("", None), status(404)]), Ok(()), "an authority before 0.6.4");
+    assert_eq!(check(Api::BootAuth, vec![about("", Some("cd"))]), Ok(()));
+
+    let no_root = json!({"authorized": false, "rejectionReason": "root epoch not registered", "currentRootEpochHash": "00".repeat(32)});
+    assert_eq!(check(Api::Auto, vec![about("", None), authorized(no_root)]), Err(AuthorityError::Root { registered: None }));
+    assert_eq!(check(Api::Auto, vec![about("", Some("cd"))]), Err(AuthorityError::Root { registered: Some([0xcd; 32]) }));
+    assert!(matches!(check(Api::Authorize, vec![about("", None), status(404)]), Err(AuthorityError::Version { .. })));
+    assert_eq!(check(Api::Auto, vec![status(500)]), Err(AuthorityError::Status { status: 500 }));
 }
 
 #[test]

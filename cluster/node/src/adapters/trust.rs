@@ -29,7 +29,7 @@ use crate::adapters::pinned_collateral::{ForNodes, Pinned, SAVED_FILE};
 use crate::config::Config;
 
 /// Statuses that evidence may have at all; policies and the node's configuration choose among them.
-const TCB_EXAMINED: [TcbStatus; 6] = [
+pub(crate) const TCB_EXAMINED: [TcbStatus; 6] = [
     TcbStatus::UpToDate,
     TcbStatus::SwHardeningNeeded,
     TcbStatus::ConfigurationNeeded,

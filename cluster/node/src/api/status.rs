@@ -238,6 +238,7 @@ pub(crate) async fn json(services: &Services) -> Value {
         "node_policy": hex::encode(services.trust.node_policy()),
         "collateral": collateral_json(services),
         "authority": authority_json(services),
+        "refuses_apps": refuses_apps(services),
         "chain": read(&*services.member.log, chain_json).unwrap_or_default(),
         "generations": read(&*services.member.log, super::generations::status).unwrap_or_else(|_| json!([])),
         "state": applied,
@@ -291,6 +292,26 @@ fn authority_json(services: &Services) -> Value {
         "providers": views.and_then(|views| views.chain()).map(ChainReader::standings),
         "waiting_calls": views.map(|views| views.waiting_calls()).unwrap_or_default(),
     })
+}
+
+/// Why this node refuses the apps that ask an authority, and whether the cluster has no others; `None` if nothing is known against them.
+///
+/// This is no part of [`not_ready`], because such a node must still be restarted with care, and be reached by its operators.
+fn refuses_apps(services: &Services) -> Option<Value> {
+    let authority = services.actors.holder.authority();
+    let cause = match authority {
+        Some(authority) => authority.obstacle()?.to_string(),
+        None => "this node has no section [authority]".to_owned(),
+    };
+    let reliance = |state: &State| {
+        let is_delegated = state.delegation.is_some() && !state.governance.revoked.contains(&Object::Delegation);
+        let mut in_force = state.apps.iter().filter(|(app_id, _)| state.app(app_id).is_ok()).peekable();
+        let has_apps = is_delegated || in_force.peek().is_some();
+        (is_delegated, has_apps && in_force.all(|(app_id, row)| row.adopted.is_some() || state.asks_authority(app_id)))
+    };
+    let (is_delegated, all) = read(&*services.member.log, reliance).ok()?;
+    let apps = if all { "every app" } else { "apps that ask the authority" };
+    (authority.is_some() || is_delegated || all).then(|| json!({ "all": all, "reason": format!("refuses {apps}: {cause}") }))
 }
 
 /// The chain that the operators have set, and its newest view.

@@ -23,7 +23,7 @@ use crate::adapters::collateral_proposer::CollateralProposer;
 use crate::adapters::files::write_durably;
 use crate::adapters::pinned_collateral::{SAVED_FILE, dates};
 use crate::config::CollateralConfig;
-use sources::Sources;
+pub(crate) use sources::Sources;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A staged bundle is proposed this often until the log has it.
@@ -59,7 +59,7 @@ impl MissingReports {
 pub(crate) type Leader = Arc<dyn Fn() -> Option<Seat> + Send + Sync>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Round {
+pub(crate) enum Round {
     /// Renew the bundle in force, and fetch the missing parts.
     All,
     /// Fetch only the missing parts.

@@ -103,6 +103,11 @@ fn an_existing_authority_decides_about_apps_that_nobody_registered() {
     let mut w = World { cluster, guests, app, workload, certificate, ticket: "" };
     w.refused(1, "APP_UNKNOWN");
     assert_eq!(authority.asked().len(), 0, "nothing is delegated yet");
+    // The node has found by itself that the authority does not allow it, which concerns no app so far.
+    let refuses_apps = |w: &mut World| w.cluster.node(1).status().unwrap()["refuses_apps"].to_string();
+    let said =
+        soon("the survey", || Some(refuses_apps(&mut w)).filter(|said| said.contains("AUTHORITY_NODE_DENIED")).ok_or_else(String::new));
+    assert!(said.contains(r#""all":false"#), "{said}");
 
     let mut delegate = w.cluster.policy("propose").unwrap();
     delegate.args(["--delegation", "--ask-authority", "--name", "by-authority", "--platform", "tdx", "--any-os-image", "--allow-legacy"]);
@@ -111,6 +116,8 @@ fn an_existing_authority_decides_about_apps_that_nobody_registered() {
     let told = run(&mut delegate).unwrap();
     assert!(told.contains("LEAVE TO THE AUTHORITY"), "{told}");
     assert_eq!(value(&told, "state").unwrap(), "applied");
+
+    soon("the delegation", || refuses_apps(&mut w).contains("refuses every app").then_some(()).ok_or_else(String::new));
 
     // The authority must allow the nodes first. They run one build, whose registers have no entry in `os_images`.
     let by_id = json!({"app_id": w.app.app_id});
@@ -203,6 +210,9 @@ fn after_an_upgrade_roots_tickets_and_epochs_count(w: &mut World, authority: &Au
     let root_hash = told.lines().find_map(|line| line.strip_prefix("chain_hash="));
     set(root_hash, 0);
     assert_eq!(w.served(1)["gateway_app_id"], "of-the-authority");
+    let unknown =
+        w.guests.ask(&mut w.cluster, 2, "GetSealedEnvPubKey", Some(&json!({"app_id": "77".repeat(20)})), &[]).unwrap().to_string();
+    assert!(unknown.contains("App not registered") && !unknown.contains("AUTHORITY_UNAVAILABLE"), "{unknown}");
 
     let mut request = csr(&w.workload);
     let refused = w.guests.ask(&mut w.cluster, 1, "SignCert", Some(&request), &[]).unwrap();

@@ -147,10 +147,11 @@ const BASE_POINT: &str = "e2f2ae0a6abc4e71a884a961c500515f58e30b6aa582dd8db6a659
 /// `--help` at the end of a line ends the program once its parser has accepted all that came before. A missing argument goes unnoticed.
 #[test]
 fn the_commands_that_need_a_tee_have_arguments_that_exist() {
-    let util = Binaries::find().unwrap().path("dstack-util").unwrap();
+    let [util, kms] = ["dstack-util", "dstack-kms"].map(|name| Binaries::find().unwrap().path(name).unwrap());
     let parse = |text: &str| {
-        let script = format!("dstack-util() {{ \"$UTIL\" \"$@\" --help; }}; systemctl() {{ :; }}\n{text}");
-        process::run(Command::new("bash").args(["-euc", &script]).env("UTIL", &util).env("APP", "ab".repeat(20)))
+        let programs = r#"dstack-util() { "$UTIL" "$@" --help; }; dstack-kms() { "$KMS" "$@" --help; }; systemctl() { :; }"#;
+        let script = format!("{programs}\n{text}");
+        process::run(Command::new("bash").args(["-euc", &script]).env("UTIL", &util).env("KMS", &kms).env("APP", "ab".repeat(20)))
     };
     assert!(parse("dstack-util setup --no-such-flag").is_err());
     for (page, text) in blocks("sh needs-tee") {

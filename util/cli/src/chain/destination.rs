@@ -47,7 +47,7 @@ impl Destination {
 }
 
 /// A call in words, with the calldata unless it is too long to compare on a wallet.
-fn shown(call: &Call) -> String {
+pub(super) fn shown(call: &Call) -> String {
     let data = if call.data.len() <= 356 { format!("0x{}", hex::encode(&call.data)) } else { format!("({} bytes)", call.data.len()) };
     format!("call: {}\n  to={} data={data}\n", call.meaning, call.to)
 }
@@ -57,7 +57,7 @@ pub(super) fn write(reading: &Reading, path: &Path, name: &str, calls: &[Call]) 
     Ok(format!("{}file={}\n", String::from_iter(calls.iter().map(shown)), path.display()))
 }
 
-fn account(path: &Path) -> Result<Account, Failure> {
+pub(super) fn account(path: &Path) -> Result<Account, Failure> {
     let text = files::read_secret(path, 128)?;
     let digits = |key: &mut [u8; 32]| text.expose(|text| hex::decode_to_slice(text.strip_prefix(b"0x").unwrap_or(text).trim_ascii(), key));
     let account = Secret::try_from_fn(digits).ok().and_then(|key| Account::new(&key).ok());
@@ -65,7 +65,7 @@ fn account(path: &Path) -> Result<Account, Failure> {
 }
 
 /// Sends a call that succeeds in a trial, and waits until a majority of the providers has its block. It returns the transaction's hash.
-fn send(reading: &Reading, account: &Account, call: &Call) -> Result<String, Failure> {
+pub(super) fn send(reading: &Reading, account: &Account, call: &Call) -> Result<String, Failure> {
     const GAS_PRICE_MAX: u64 = 500_000_000_000;
     let provider = reading.chain.providers().first().ok_or_else(|| Failure::usage("no provider is given", "give --provider"))?;
     let (from, prefixed) = (account.address().to_string(), |bytes: &[u8]| format!("0x{}", hex::encode(bytes)));

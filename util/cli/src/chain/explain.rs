@@ -8,6 +8,7 @@ use dstack_chain::Panel;
 use dstack_onchain::abi::{App, Ownable};
 use dstack_onchain::{Address, address};
 use dstack_protocol::chain::{Block, ChainSettings};
+use dstack_protocol::genesis::CaAlgorithm;
 use dstack_protocol::rpc::PATH_STATUS;
 use dstack_protocol::{Platform, TcbStatus, UnixMillis};
 use serde_json::Value;
@@ -83,15 +84,29 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
             let further = further.filter(|other| *other != reason).map(|other| format!("\nand: {}", remedy(other, arguments, kms)));
             (reason.clone(), first + &String::from_iter(further))
         }
-        Err(error @ AuthorityError::Root { .. }) => (
-            format!("the contract does not have this cluster's roots: {error}"),
-            format!(
-                "give what `dstack cluster root-epoch` prints to: dstack chain propose register-root-epoch CA K256 '' --contract {kms}"
-            ),
-        ),
+        Err(error @ AuthorityError::Root { registered }) => {
+            let remedy = root_remedy(nodes.folder.genesis.ca_algorithm, registered.is_some(), kms);
+            (format!("the contract does not have this cluster's roots: {error}"), remedy)
+        }
         Err(error) => return Err(error.into()),
     };
     Err(Failure::wrong(what, hint).with_stdout(format!("block={}\nallowed=no\n", view.head.number)))
+}
+
+fn root_remedy(ca_algorithm: CaAlgorithm, has_other_roots: bool, kms: Address) -> String {
+    if ca_algorithm != CaAlgorithm::P256 {
+        return "it takes only a P-256 root CA, and this cluster has none; set api = \"boot-auth\" in section [authority] of the nodes, and \
+                repeat this with --boot-auth"
+            .to_owned();
+    }
+    if has_other_roots {
+        return "an active root epoch cannot be replaced; name the contract of this cluster, or a new one, with `dstack chain set`"
+            .to_owned();
+    }
+    format!(
+        "publish the genesis folder and the pin at a URL, and give the keys of `dstack cluster root-epoch` to: \
+         dstack chain propose register-root-epoch CA_PUBKEY K256_PUBKEY URL --contract {kms} --out register-root-epoch.json"
+    )
 }
 
 fn root_hashes(nodes: &Nodes) -> Result<Vec<[u8; 32]>, Failure> {
@@ -117,7 +132,7 @@ fn further_reasons(panel: &Panel, head: &Block, arguments: &Arguments, kms: Addr
     let reasons = [
         lacks(kms, "add-os-image", arguments.os_image).then_some(OS_IMAGE),
         lacks(app, "add-compose-hash", arguments.compose_hash).then_some(COMPOSE_HASH),
-        (lists_devices && lacks(app, "add-device", arguments.device_id.unwrap_or_default())).then_some(DEVICE),
+        (lists_devices && arguments.device_id.is_none_or(|device_id| lacks(app, "add-device", device_id))).then_some(DEVICE),
     ];
     reasons.into_iter().flatten()
 }
@@ -136,7 +151,7 @@ fn remedy(reason: &str, arguments: &Arguments, kms: Address) -> String {
             of_app("set-allowed-tee-variants", &format!("'[{}]'", arguments.platform.tee_variant().unwrap_or_default()))
         }
         ("TCB status is not up to date", _) => format!("update the host, or: {}", of_app("set-require-tcb-up-to-date", "false")),
-        ("App not registered", _) => format!("anybody can call registerApp(0x{app}) of {kms}"),
+        ("App not registered", _) => format!("dstack chain register-app --contract {kms} --app-id {app} --send-with KEY_FILE"),
         _ if reason.starts_with("allowed now") => "wait until its block is settled".to_owned(),
         _ => "ask the owner of the app's contract".to_owned(),
     }

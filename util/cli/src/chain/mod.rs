@@ -8,6 +8,7 @@ mod explain;
 mod govern;
 mod propose;
 mod reading;
+mod register_app;
 mod show;
 
 use std::time::Duration;
@@ -39,6 +40,9 @@ pub(crate) enum Command {
     /// Prepare or send a call of a contract's owner.
     #[command(after_help = propose::HELP)]
     Propose(propose::Arguments),
+    /// Create the contract of a new app, or register an existing one, and print the app's id.
+    #[command(after_help = register_app::HELP)]
+    RegisterApp(register_app::Arguments),
     /// Ask the cluster's contract about a guest, and show its reason and the call that mends it.
     Explain(explain::Arguments),
     /// Show the cluster's chain, each node's view and providers, the contracts' owners, and the calls that wait.
@@ -83,6 +87,7 @@ pub(crate) fn run(command: Command) -> CommandResult {
         Command::Set(arguments) => set(arguments),
         Command::Govern(arguments) => govern::run(&arguments),
         Command::Propose(arguments) => propose::run(&arguments),
+        Command::RegisterApp(arguments) => register_app::run(&arguments),
         Command::Explain(arguments) => explain::run(&arguments),
         Command::Show(arguments) => show::run(&arguments),
         Command::Owners(arguments) => show::owners(&arguments),

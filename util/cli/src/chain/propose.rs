@@ -19,6 +19,11 @@ pub(super) const HELP: &str = r#"FUNCTION is a function of DstackKms, DstackApp 
   transfer-ownership ADDRESS                           upgrade-to-and-call ADDRESS 0x
   cancel [ID]              cancels one call that waits, or all that the guardian can
 
+A function that this tool does not know is written as its signature, such as 'setSevSnpTcbRequirements(string)'. Under a
+manager only the admin may call it, and nobody can cancel that, until it has a role:
+
+  assign-role SIGNATURE ROLE      ROLE is governor, guardian or upgrader
+
 A removal covers all epochs. A call that must wait gives two files: FILE schedules it, and the one that ends in
 .execute.json makes it after the delay. With --send-with, repeat the command with --execute instead.
 
@@ -47,8 +52,12 @@ pub(crate) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments) -> CommandResult {
     let (name, target, signatures) = (arguments.function.as_str(), arguments.contract, functions::named(&arguments.function));
+    if name == "assign-role" {
+        return assign_role(arguments);
+    }
     if signatures.is_empty() && name != "cancel" {
-        return Err(Failure::usage(format!("no contract of dstack has the function {name:?}"), "`dstack chain propose --help` lists some"));
+        let hint = "`dstack chain propose --help` lists some; write any other as its signature, without blanks or names of parameters";
+        return Err(Failure::usage(format!("no contract of dstack has the function {name:?}"), hint));
     }
     let gives_up = |signature: &&str| match functions::name(signature) {
         "transferOwnership" => arguments.arguments.iter().any(|next| address(next).is_ok_and(|next| next.is_zero())),
@@ -64,29 +73,64 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
         _ => panel.owner_of(head, target)?.ok_or_else(|| Failure::wrong(format!("{target} has no owner"), "check the address"))?,
     };
     let encode = |owner| {
-        let Trial { data, changes_nothing } = trial(panel, head, (owner, target), (name, &arguments.arguments), arguments.epoch)?;
+        let Trial { call, changes_nothing } = trial(panel, head, (owner, target), (name, &arguments.arguments), arguments.epoch)?;
         // A mistyped removal must not pass for one that has worked.
         if changes_nothing {
             eprintln!("warning: this call would change nothing in block {}; check the value and the address", head.number);
         }
-        Ok::<_, Failure>(data)
+        Ok::<_, Failure>(call)
     };
     let Owner::Manager(manager) = owner else {
         if name == "cancel" || arguments.execute {
             return Err(Failure::wrong(format!("no AccessManager owns {target}, so no call waits"), "`dstack chain govern` makes one"));
         }
-        let data = encode(owner.address())?;
-        return arguments.destination.deliver(&reading, name, &[Call { to: target, meaning: functions::describe(&data), data }]);
+        return arguments.destination.deliver(&reading, name, &[encode(owner.address())?]);
     };
     if name == "cancel" {
         return arguments.destination.deliver(&reading, name, &cancellations(&reading, manager, &arguments.arguments)?);
     }
-    let data = encode(manager)?;
-    let call = |verb, outer| [Call { to: manager, data: outer, meaning: format!("{verb} {} of {target}", functions::describe(&data)) }];
+    through_manager(arguments, &reading, manager, encode(manager)?)
+}
+
+/// Gives a role to a function of the contract, by a call of its manager.
+fn assign_role(arguments: &Arguments) -> CommandResult {
+    let wrong = || Failure::usage("assign-role takes a signature and a role", "example: assign-role 'setLimit(uint256)' governor");
+    let [signature, role_name] = arguments.arguments.as_slice() else { return Err(wrong()) };
+    let role = match role_name.as_str() {
+        _ if !functions::is_signature(signature) => return Err(wrong()),
+        "governor" => Role::Governor,
+        "guardian" => Role::Guardian,
+        "upgrader" => Role::Upgrader,
+        _ => return Err(wrong()),
+    };
+    let selector = functions::selector(signature);
+    if functions::signature_of(&selector).is_some() && !role.functions().any(|own| own == signature) {
+        return Err(Failure::usage(
+            format!("{signature} does not belong to the {role_name}"),
+            "give the role that `dstack chain govern` gives it",
+        ));
+    }
+    if role == Role::Guardian {
+        eprintln!("warning: the guardian will call {signature} without any delay; make sure that it can allow nothing");
+    }
+
+    let (reading, target) = (Reading::of(&arguments.providers)?, arguments.contract);
+    let Some(Owner::Manager(manager)) = reading.panel.owner_of(&reading.view.head, target)? else {
+        return Err(Failure::wrong(format!("no AccessManager owns {target}, so it has no roles"), "`dstack chain govern` makes one"));
+    };
+    let data = Manager::setTargetFunctionRoleCall { target, selectors: vec![selector.into()], role: role as u64 }.abi_encode();
+    let meaning = format!("{}, which gives {signature} to the {role_name},", functions::describe(&data));
+    through_manager(arguments, &reading, manager, Call { to: manager, data, meaning })
+}
+
+/// Has the manager make a call, at once or in two steps around its delay.
+fn through_manager(arguments: &Arguments, reading: &Reading, manager: Address, inner: Call) -> CommandResult {
+    let (name, Call { to: target, data, meaning }) = (arguments.function.as_str(), inner);
+    let call = |verb, outer| [Call { to: manager, data: outer, meaning: format!("{verb} {meaning} of {target}") }];
     let execute = call("execute", Manager::executeCall { target, data: data.clone().into() }.abi_encode());
-    let delay_s = delay_s(&reading, manager, target, &data)?;
+    let delay_s = delay_s(reading, manager, target, &data)?;
     if delay_s == 0 || arguments.execute {
-        return arguments.destination.deliver(&reading, name, &execute);
+        return arguments.destination.deliver(reading, name, &execute);
     }
     let schedule = call("schedule", Manager::scheduleCall { target, data: data.clone().into(), ..Default::default() }.abi_encode());
     let second = arguments.destination.out.as_ref().map(|path| path.with_extension("execute.json"));
@@ -94,9 +138,9 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
     if let Some(path) = second.as_ref().filter(|path| path.exists()) {
         return Err(Failure::unable(format!("{} exists", path.display()), "name a new file; nothing is overwritten"));
     }
-    let mut out = arguments.destination.deliver(&reading, name, &schedule)?;
+    let mut out = arguments.destination.deliver(reading, name, &schedule)?;
     if let Some(path) = &second {
-        out += &write(&reading, path, name, &execute)?;
+        out += &write(reading, path, name, &execute)?;
     }
     Ok(format!("{out}delay_s={delay_s}\n"))
 }
@@ -137,7 +181,7 @@ fn cancellations(reading: &Reading, manager: Address, ids: &[String]) -> Result<
 
 /// A call that a contract takes from its owner.
 pub(super) struct Trial {
-    data: Vec<u8>,
+    call: Call,
     pub(super) changes_nothing: bool,
 }
 
@@ -158,16 +202,17 @@ pub(super) fn trial(
             values.splice(..0, range.map(|epoch| epoch.to_string()));
         }
         let data = functions::encode(signature, &values)?;
+        let call = Call { to: target, meaning: functions::describe_as(signature, &data), data };
         // A manager's own functions admit no trial before their delay.
         if target == owner {
-            return if Role::Admin.functions().any(|own| own == signature) { Ok(Trial { data, changes_nothing: false }) } else { break };
+            return if Role::Admin.functions().any(|own| own == signature) { Ok(Trial { call, changes_nothing: false }) } else { break };
         }
-        let run = panel.run(head, owner, target, &data)?;
+        let run = panel.run(head, owner, target, &call.data)?;
         if run.outcome != Outcome::Reverted(Vec::new()) {
-            return failure_of(&run.outcome).map_or(Ok(Trial { data, changes_nothing: !run.changes_storage }), Err);
+            return failure_of(&run.outcome).map_or(Ok(Trial { call, changes_nothing: !run.changes_storage }), Err);
         }
     }
-    let hint = "check the address: compose hashes belong to an app, and OS images to the KMS, which needs a root epoch first from 0.6.4 on";
+    let hint = "check the address: compose hashes belong to an app, and OS images to the KMS";
     Err(Failure::wrong(format!("{target} has no function {command}, or refuses it without a reason"), hint))
 }
 
@@ -176,6 +221,8 @@ fn epochs(panel: &Panel, head: &Block, contract: Address) -> Result<Option<(U256
     if let Some(current) = panel.read(head, contract, &App::currentAppEpochCall)? {
         return Ok(Some((current, current.saturating_add(U256::ONE))));
     }
-    let known = panel.read(head, contract, &Kms::currentRootEpochCall)?.zip(panel.read(head, contract, &Kms::rootEpochCountCall)?);
-    Ok(known.map(|(current, count)| (current.epoch, count.saturating_sub(U256::ONE))))
+    let Some(count) = panel.read(head, contract, &Kms::rootEpochCountCall)? else { return Ok(None) };
+    // The lists of epoch 0 can be written before that epoch is registered, when there is no current one.
+    let current = panel.read(head, contract, &Kms::currentRootEpochCall)?.map_or(U256::ZERO, |current| current.epoch);
+    Ok(Some((current, count.saturating_sub(U256::ONE))))
 }

@@ -251,7 +251,7 @@ impl NodeRow {
             address: address.to_owned(),
             is_member: true,
             region: text(&status, "/region", CELL_CHARS_MAX),
-            ready: is("/ready"),
+            ready: is("/ready") && !is("/refuses_apps/all"),
             role: match (is("/raft/is_leader"), is("/raft/votes") && is_voter) {
                 (true, _) => "leader",
                 (false, true) => "follower",
@@ -271,7 +271,11 @@ impl NodeRow {
                 Some(skew) => format!("{}{}", if skew < 0 { '-' } else { '+' }, span((skew / 1000).abs())),
             },
             version: text(&status, "/version", CELL_CHARS_MAX),
-            note: ["/not_ready", "/unreached"].iter().find_map(|at| text(&status, at, NOTE_CHARS_MAX)).or(awaited).unwrap_or_default(),
+            note: ["/not_ready", "/unreached", "/refuses_apps/reason"]
+                .iter()
+                .find_map(|at| text(&status, at, NOTE_CHARS_MAX))
+                .or(awaited)
+                .unwrap_or_default(),
             status: Some(status),
             ..Self::default()
         }

@@ -16,8 +16,8 @@ use crate::failure::{CommandResult, Failure};
 use crate::{args, files};
 
 pub(crate) const HELP: &str = "An authority of dstack 0.6.4 or later approves guests only for the KMS whose roots it has registered.
-Pass ca_pubkey and k256_pubkey to `registerRootEpoch` of a DstackKms contract. Once that epoch is active, the authority's
-`GET /` must show chain_hash as `rootEpochHash`.
+Pass ca_pubkey and k256_pubkey to `registerRootEpoch` of a DstackKms contract, with the URL at which you publish the genesis
+folder and the pin. Once that epoch is active, the authority's `GET /` must show chain_hash as `rootEpochHash`.
 
 Example: dstack cluster root-epoch --genesis cluster --pin pin.json";
 

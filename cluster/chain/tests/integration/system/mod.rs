@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use dstack_anvil::{Anvil, CHAIN_ID, Contracts, HOSTS, Relay, kit};
+use dstack_anvil::{Anvil, CA_PUBKEY, CHAIN_HASH, CHAIN_ID, Contracts, HOSTS, K256_PUBKEY, Relay, kit};
 use dstack_authority::chain::ChainView;
 use dstack_authority::{Allowed, Api, Authority, AuthorityError, BootInfo, Operation, Query, Settings};
 use dstack_chain::{Chain, History, Panel, Witnesses};
-use dstack_onchain::Address;
+use dstack_onchain::{Address, functions, keccak256};
 use dstack_processes::{ClusterError, until};
 use dstack_protocol::authorization::{KeyEpochs, LaunchTicket, root_chain_hashes};
 use dstack_protocol::chain::{ChainSettings, Grant, View};
@@ -66,7 +66,7 @@ impl World {
 
     fn register_root(&self) {
         if self.has_epochs {
-            self.anvil.rpc.send(self.contracts.kms, "registerRootEpoch(bytes,bytes,string)", &["01", &"02".repeat(33), ""]).unwrap();
+            self.anvil.rpc.send(self.contracts.kms, "registerRootEpoch(bytes,bytes,string)", &[CA_PUBKEY, K256_PUBKEY, "url"]).unwrap();
         }
     }
 
@@ -105,7 +105,7 @@ impl World {
             advisory_ids: vec!["INTEL-SA-00001".to_owned()],
             snp_tcb: None,
         };
-        Query::new(info, operation, ticket, root_chain_hashes([(vec![1], [2; 33])]))
+        Query::new(info, operation, ticket, root_hashes(1))
     }
 
     fn ask(&self, query: Query) -> Result<Allowed, AuthorityError> {
@@ -123,6 +123,11 @@ impl World {
         let answer = self.answer(|_| ());
         assert!(answer.contains(sentence), "expected {sentence:?}, got {answer:?}");
     }
+}
+
+/// The chain hashes of so many epochs, which all have the same keys.
+fn root_hashes(count: usize) -> Vec<[u8; 32]> {
+    root_chain_hashes(vec![(hex::decode(CA_PUBKEY).unwrap(), hex::decode(K256_PUBKEY).unwrap().try_into().unwrap()); count])
 }
 
 fn authority(relays: &[Relay]) -> Authority {
@@ -145,7 +150,10 @@ fn contracts_of_every_version_decide_in_their_own_words() {
         let Some(w) = World::new(version) else { return };
         let (Contracts { kms, app }, rpc) = (w.contracts, &w.anvil.rpc);
         w.says(if w.has_epochs { "Root epoch not registered" } else { "OS image is not allowed" });
+        let check = || w.authority.check(Some(&w.view().unwrap()), &root_hashes(1));
+        assert_eq!(check().err(), w.has_epochs.then_some(AuthorityError::Root { registered: None }), "{version}");
         w.register_root();
+        assert_eq!(check(), Ok(()));
         w.list(kms, "addOsImageHash", IMAGE);
         w.says("Compose hash not allowed");
         w.list(app, "addComposeHash", COMPOSE);
@@ -182,6 +190,47 @@ fn contracts_of_every_version_decide_in_their_own_words() {
         rpc.send(app, "addLaunchTicket(bytes32,string)", &[&hex::encode(ticket.hash()), ""]).unwrap();
         w.says("no launch ticket was presented");
         with_ticket().unwrap();
+    }
+}
+
+#[test]
+fn the_contract_refuses_what_this_project_once_believed() {
+    let Some(w) = World::allowing("0.6.5") else { return };
+    let send = |signature, arguments: &[&str]| w.anvil.rpc.send(w.contracts.kms, signature, arguments).map_err(|error| error.to_string());
+    let refusal = |signature, arguments: &[&str]| send(signature, arguments).unwrap_err();
+
+    // A chain hash with the number of the epoch in it is that of no cluster.
+    let [ca, k256] = [CA_PUBKEY, K256_PUBKEY].map(|key| keccak256(hex::decode(key).unwrap()).0);
+    let numbered = keccak256([[0; 32], [0; 32], ca, k256].concat()).0;
+    assert!(hex::encode(numbered).starts_with("f72b2e5e"));
+    assert_eq!(w.answer(|query| query.root_hashes = vec![numbered]), format!("chain hash {CHAIN_HASH}"));
+    w.says("yes");
+
+    let (register, ed25519) = ("registerRootEpoch(bytes,bytes,string)", format!("302a300506032b6570032100{IMAGE}"));
+    assert!(refusal(register, &[CA_PUBKEY, K256_PUBKEY, ""]).contains("the evidence URL must not be empty"));
+    assert!(refusal(register, &[&ed25519, K256_PUBKEY, "url"]).contains("must be P-256"));
+
+    // The second epoch is named by the hash that nodes compute for it.
+    let (pop, second) = (functions::named("pop-root-epoch")[0], hex::encode(root_hashes(2)[1]));
+    w.register_root();
+    assert!(send("popRootEpoch()", &[]).is_err());
+    assert!(refusal(pop, &["1", CHAIN_HASH]).contains("another chain hash"));
+    send(pop, &["1", &second]).unwrap();
+    w.register_root();
+    send("activateRootEpoch(uint256,bytes32)", &["1", &second]).unwrap();
+    assert!(refusal(pop, &["1", &second]).contains("only before it is activated"));
+    let check = |count| w.authority.check(Some(&w.view().unwrap()), &root_hashes(count));
+    assert_eq!([check(2), check(1)], [Ok(()), Err(AuthorityError::Root { registered: Some(root_hashes(2)[1]) })]);
+}
+
+#[test]
+fn a_contract_accepts_the_tcb_that_its_owner_has_set() {
+    let Some(w) = World::allowing("0.6.5") else { return };
+    let (app, signature) = (w.contracts.app, functions::named("set-tcb-policy")[0]);
+    w.anvil.rpc.send(app, "setRequireTcbUpToDate(bool)", &["true"]).unwrap();
+    for (advisories, answer) in [("[]", "TCB status is not up to date"), ("[INTEL-SA-00001]", "yes")] {
+        w.anvil.rpc.send(app, signature, &["dstack-tdx", "[UpToDate,OutOfDate]", advisories]).unwrap();
+        assert_eq!(w.answer(|query| query.info.tcb_status = "OutOfDate"), answer);
     }
 }
 

@@ -13,13 +13,13 @@ use super::Round;
 use crate::config::CollateralConfig;
 
 #[derive(Clone)]
-pub(super) struct Sources {
+pub(crate) struct Sources {
     intel: Vec<Intel>,
     pool: PoolSources,
 }
 
 impl Sources {
-    pub(super) fn of(config: &CollateralConfig) -> Self {
+    pub(crate) fn of(config: &CollateralConfig) -> Self {
         let endpoints = |urls: &[String]| urls.iter().filter_map(|url| Endpoint::parse(url).ok()).collect::<Vec<_>>();
         let http = Http::default();
         Self {
@@ -34,7 +34,7 @@ impl Sources {
     }
 
     /// Fetches one round. Blocking.
-    pub(super) fn ask(
+    pub(crate) fn ask(
         &self,
         current: &CollateralBundle,
         wants: &MissingCollateral,

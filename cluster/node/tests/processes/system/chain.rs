@@ -4,10 +4,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use dstack_anvil::{Anvil, CHAIN_ID, Contracts, FIRST_KEY, HOSTS, Relay, Safe, kit};
+use dstack_anvil::{Anvil, CA_PUBKEY, CHAIN_HASH, CHAIN_ID, Contracts, FIRST_KEY, HOSTS, K256_PUBKEY, Relay, Safe, kit};
 use dstack_emulator::guest_image;
 use dstack_fixtures::pages;
 use dstack_onchain::functions::encode;
+use dstack_onchain::keccak256;
 use dstack_onchain::transaction::{Call, safe_batch};
 use dstack_onchain::witness::{FOLDER, Witness};
 use dstack_processes::process::outcome;
@@ -171,6 +172,78 @@ fn additions_wait_removals_do_not_and_stolen_keys_are_cancelled() {
 }
 
 #[test]
+fn root_epochs_and_unknown_functions_are_the_governors() {
+    let Some(kit) = kit() else { return };
+    let o = Owners::new(&kit, "0.6.5", None);
+    let register = |ca: &str, url| format!("propose register-root-epoch {ca} {K256_PUBKEY} {url} --contract KMS");
+
+    // What the contract would refuse is said before a file is written or a transaction is sent.
+    let height = || o.anvil.rpc.request("eth_blockNumber", json!([])).unwrap();
+    let before = height();
+    for destination in ["--out never.json", "--send-with owner.key"] {
+        o.refuses(&format!("{} {destination}", register(CA_PUBKEY, "")), "the evidence URL must not be empty");
+        o.refuses(&format!("{} {destination}", register(&format!("302a300506032b6570032100{OTHER}"), "url")), "must be P-256");
+    }
+    assert!(height() == before && !o.dir.path().join("never.json").exists());
+    o.shows(&format!("propose add-os-image {IMAGE} --contract KMS --send-with owner.key"), "addOsImageHashAtEpochs(0, 0, ");
+    for _ in 0..2 {
+        o.shows(&format!("{} --send-with owner.key", register(CA_PUBKEY, "https://kms.example/genesis")), "transaction=0x");
+    }
+    o.refuses("propose assign-role setLimit(uint256) governor --contract KMS --out x.json", "no AccessManager owns");
+
+    o.govern();
+    let [ca, k256] = [CA_PUBKEY, K256_PUBKEY].map(|key| keccak256(hex::decode(key).unwrap()).to_vec());
+    let pop = format!("pop-root-epoch 1 {} --contract KMS", keccak256([hex::decode(CHAIN_HASH).unwrap(), ca, k256].concat()));
+    let [of_kms, of_app] =
+        ["KMS", "APP"].map(|contract| format!("set-tcb-policy dstack-tdx [UpToDate,OutOfDate] [] --contract {contract}"));
+    for (number, call) in [pop, of_kms, of_app].iter().enumerate() {
+        o.shows(&format!("propose {call} --out {number}.json"), "delay_s=172800");
+        assert!(o.signs(o.safe, &format!("{number}.json"), 4), "{call}");
+    }
+    o.pass_days(2.01);
+    assert!((0..3).all(|number| o.signs(o.safe, &format!("{number}.execute.json"), 4)));
+
+    // A function without a role is the admin's.
+    let unknown = "setSevSnpTcbRequirements(string)";
+    o.shows(&format!("propose {unknown} none --contract KMS --out slow.json"), "delay_s=604800");
+    o.refuses("propose assign-role setLimit(uint) governor --contract KMS --out x.json", "takes a signature and a role");
+    o.refuses("propose assign-role setAllowAnyDevice(bool) guardian --contract APP --out x.json", "does not belong to the guardian");
+    o.shows(&format!("propose assign-role {unknown} governor --contract KMS --out role.json"), "delay_s=604800");
+    assert!(o.signs(o.safe, "role.json", 4));
+    o.pass_days(7.01);
+    assert!(o.signs(o.safe, "role.execute.json", 4));
+    let said = o.shows(&format!("propose {unknown} none --contract KMS --out snp.json"), "delay_s=172800");
+    assert!(said.contains("call: schedule setSevSnpTcbRequirements(\"none\")") && o.signs(o.safe, "snp.json", 4), "{said}");
+    o.shows("propose cancel --contract KMS --out cancel.json", "call: cancel unknown function 0x");
+    assert!(o.signs(o.guardian, "cancel.json", 1) && o.signs(o.safe, "snp.json", 4));
+    o.pass_days(2.01);
+    assert!(o.signs(o.safe, "snp.execute.json", 4));
+}
+
+#[test]
+fn anybody_registers_a_further_app() {
+    let Some(kit) = kit() else { return };
+    for version in ["0.5", "0.6.5"] {
+        let o = Owners::new(&kit, version, None);
+        let register = |words: &str| format!("register-app --send-with owner.key --contract {words}");
+        let is_registered = |app: &str| o.anvil.rpc.call(o.contracts.kms, "registeredApps(address)", &[app]).unwrap()[31] == 1;
+        o.refuses(&register("APP"), "is no DstackKms contract");
+        o.refuses(&register(&format!("KMS --app-id {}", &OTHER[..40])), "has no code in block");
+
+        let app = value(&o.shows(&register("KMS --owner SAFE"), "create and register"), "app_id").unwrap();
+        assert!(is_registered(&app) && app != hex::encode(o.contracts.app));
+        o.shows(&format!("owners {app}"), "belongs to the Safe");
+        o.shows(&format!("propose add-compose-hash {OTHER} --app-id {app} --out add.json"), "addComposeHash");
+        assert!(o.signs(o.safe, "add.json", 4));
+
+        let own = hex::encode(o.anvil.create("HostileApp", "()", &[]).unwrap());
+        assert!(!is_registered(&own));
+        o.shows(&register(&format!("KMS --app-id {own}")), &format!("app_id={own}"));
+        assert!(is_registered(&own));
+    }
+}
+
+#[test]
 fn an_empty_chain_gets_a_governed_app() {
     let Some(_turn) = kit().and_then(|_| turn()) else { return };
     pages::follow_pages(&["test-cluster.md", "governance.md"], tempfile::tempdir().unwrap().path(), &[]);
@@ -214,6 +287,14 @@ impl World {
 
     fn status(&mut self, seat: u16, pointer: &str) -> Value {
         self.cluster.node(seat).status().unwrap().pointer(pointer).cloned().unwrap_or_default()
+    }
+
+    /// Waits until `cluster status` shows that text, with a verdict of `SERVES` or with another.
+    fn verdict_is(&self, serves: bool, text: &str) {
+        soon(text, || {
+            let (status, out, _) = outcome(&mut self.cluster.with_genesis(["cluster", "status"]).unwrap()).unwrap();
+            if (status.success(), out.contains("SERVES")) == (serves, serves) && out.contains(text) { Ok(()) } else { Err(out) }
+        });
     }
 
     fn set_chain(&self, kms: &str) {
@@ -264,7 +345,7 @@ fn the_chain_decides_and_no_provider_or_node_can_overrule_it() {
         urls(&shared),
         hex::encode(guest_image()),
     );
-    let mut cluster = Cluster::plan(&ClusterSpec { collateral: section, ..ClusterSpec::default() }).unwrap();
+    let mut cluster = Cluster::plan(&ClusterSpec { collateral: section, ca_algorithm: "p256", ..ClusterSpec::default() }).unwrap();
     cluster.node(1).reconfigure(&urls(&shared), &urls(&own)).unwrap();
     cluster.start_all().unwrap();
     let pin = cluster.init().unwrap();
@@ -281,6 +362,7 @@ fn the_chain_decides_and_no_provider_or_node_can_overrule_it() {
 
     // The owner follows the refusals.
     w.refused(1, "Root epoch not registered");
+    w.verdict_is(false, "refuses every app: AUTHORITY_ROOT");
     let explain = format!("explain --genesis {genesis} --app-id APP --compose-hash {hash} --os-image {IMAGE}");
     o.refuses(&explain, "register-root-epoch");
     let roots = outcome(w.cluster.with_genesis(["cluster", "root-epoch"]).unwrap().arg("--pin").arg(pin)).unwrap().1;
@@ -297,6 +379,7 @@ fn the_chain_decides_and_no_provider_or_node_can_overrule_it() {
     remedies.iter().for_each(|remedy| _ = o.tool(&format!("{remedy} --send-with owner.key")).unwrap());
     o.shows(&explain, "allowed=yes");
     (1..=3).for_each(|seat| w.served(seat));
+    w.verdict_is(true, "3 of 3 ready");
     let (_, meta) = Guests::new(&mut w.cluster);
     assert_eq!((&meta["chain_id"], &meta["kms_contract_address"]), (&json!(CHAIN_ID), &json!(kms)));
 
