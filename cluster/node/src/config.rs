@@ -325,6 +325,12 @@ pub(crate) struct Loaded {
 }
 
 impl Config {
+    /// Whether this is the node of an image. Nobody can log in there to move a folder or to give a flag, so a node that has lost its
+    /// sealed files joins again by itself, as one without a sealing key does.
+    pub(crate) fn is_unattended(&self) -> bool {
+        !self.forming.is_empty()
+    }
+
     pub(crate) fn load(path: &Path) -> anyhow::Result<Loaded> {
         let loader = Loader::new().file(path).environment("DSTACK_KMS");
         let mut loaded = dstack::sources(loader).load::<Raw>()?;

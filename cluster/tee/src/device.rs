@@ -28,7 +28,8 @@ pub trait Device: Send + Sync + std::fmt::Debug {
 
     /// Derives a stable key for `purpose` that only this code on this platform can obtain.
     ///
-    /// Returns `None` on platforms that cannot seal: plain TDX, GCP and AWS. A vTPM run by the host is outside the trust boundary.
+    /// Returns `None` on platforms that cannot seal: plain TDX, GCP and Nitro enclaves. The vTPM of a TD's host is outside the trust
+    /// boundary. A NitroTPM is not, because AWS can read that instance's memory anyway.
     fn platform_key(&self, purpose: &[u8]) -> Result<Option<Secret<32>>, TeeError>;
 
     /// Boots an emulated guest, at most once per device. Later evidence and keys belong to that guest.

@@ -160,6 +160,22 @@ impl ShareFiles for SealedShares {
     }
 }
 
+/// Moves those of `names` that exist into a new folder `aside-N`. Returns that folder, or `None` if there were none.
+pub(crate) fn move_aside(data_dir: &Path, names: &[&str]) -> anyhow::Result<Option<PathBuf>> {
+    let there: Vec<&str> = names.iter().copied().filter(|name| data_dir.join(name).exists()).collect();
+    if there.is_empty() {
+        return Ok(None);
+    }
+    let free = (1u32..).map(|number| data_dir.join(format!("aside-{number}"))).find(|path| !path.exists());
+    let aside = free.context("no name is left for the records")?;
+    std::fs::create_dir(&aside).with_context(|| format!("cannot create {}", aside.display()))?;
+    for name in there {
+        let from = data_dir.join(name);
+        std::fs::rename(&from, aside.join(name)).with_context(|| format!("cannot move {}", from.display()))?;
+    }
+    Ok(Some(aside))
+}
+
 #[cfg(test)]
 mod tests {
     use dstack_protocol::{ClusterId, NodeIndex, RootTag};

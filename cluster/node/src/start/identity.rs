@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use dstack_actors::ports::Evidence;
-use dstack_protocol::{ClusterId, NodeIndex, Seat, UnixMillis};
+use dstack_protocol::{ClusterId, NodeIndex, UnixMillis};
 use dstack_ratls::{CertifiedIdentity, RatlsError};
 use dstack_secret::Secret;
 use dstack_storage::RecordKey;
@@ -16,7 +16,8 @@ use dstack_tee::Device;
 use dstack_threshold::node_key::NodeKey;
 use dstack_threshold::share_file::{SealingKey, ShareName, nonce_of};
 
-use crate::adapters::files::{Sealer, fresh_nonce};
+use crate::adapters::files::{Sealer, fresh_nonce, move_aside, write_durably};
+use crate::config::Config;
 
 /// Purpose of the platform keys that shares are sealed with. The nonce of the file follows it.
 const PURPOSE_SHARES: &[u8] = b"DKMS-V1-SHARES";
@@ -67,7 +68,7 @@ impl KeyFile {
             }
             None => format!("{}\n", hex::encode(key.public())).into_bytes(),
         };
-        crate::adapters::files::write_durably(&self.path, &bytes)?;
+        write_durably(&self.path, &bytes)?;
         *written = Some(held);
         Ok(())
     }
@@ -83,7 +84,8 @@ impl Evidence for DeviceEvidence {
 
 impl Identity {
     /// Opens the device; loads or makes the node key. After a recovery `cluster_id` is the lineage id, so no older file opens. Blocking.
-    pub(crate) fn open(device: &str, data_dir: &Path, cluster_id: &ClusterId, seat: Seat) -> anyhow::Result<Self> {
+    pub(crate) fn open(config: &Config, cluster_id: &ClusterId) -> anyhow::Result<Self> {
+        let (device, data_dir, seat) = (&config.device, &config.data_dir, config.seat);
         let device: Arc<dyn Device> = crate::features::open_device(device).map_err(|error| anyhow::anyhow!("device: {error}"))?;
         let description = device.describe().map_err(|error| anyhow::anyhow!("device: {error}"))?;
         let seals = device.platform_key(PURPOSE_SHARES).map_err(|error| anyhow::anyhow!("device: {error}"))?.is_some();
@@ -91,7 +93,7 @@ impl Identity {
         let records = device.platform_key(PURPOSE_RECORDS).map_err(|error| anyhow::anyhow!("device: {error}"))?;
         std::fs::create_dir_all(data_dir).with_context(|| format!("cannot create {}", data_dir.display()))?;
         crate::start::folder_owner::claim(data_dir, cluster_id, seat)?;
-        let (node_key, key_file) = node_key(data_dir, cluster_id, seat, sealing.as_ref())?;
+        let (node_key, key_file) = node_key(config, cluster_id, sealing.as_ref())?;
         let (node_key, key_file) = (Arc::new(node_key), Arc::new(key_file));
         if device.is_software() {
             tracing::warn!("this node's evidence comes from a SOFTWARE TEE: it protects nothing");
@@ -117,7 +119,8 @@ fn sealer(device: Arc<dyn Device>, cluster_id: ClusterId, measurement: Vec<u8>) 
 }
 
 /// The node key: sealed in a file where the platform can seal, else made at each start.
-fn node_key(data_dir: &Path, cluster_id: &ClusterId, seat: Seat, sealing: Option<&Sealer>) -> anyhow::Result<(NodeKey, KeyFile)> {
+fn node_key(config: &Config, cluster_id: &ClusterId, sealing: Option<&Sealer>) -> anyhow::Result<(NodeKey, KeyFile)> {
+    let (data_dir, seat) = (&config.data_dir, config.seat);
     let path = data_dir.join(if sealing.is_some() { NODE_KEY_FILE } else { USED_KEY_FILE });
     // Its index is not known before admission; the file is named by the seat, which never changes here.
     let sealing = sealing.map(|sealing| (Arc::clone(sealing), ShareName::node_key(*cluster_id, NodeIndex(seat.0))));
@@ -132,12 +135,27 @@ fn node_key(data_dir: &Path, cluster_id: &ClusterId, seat: Seat, sealing: Option
             let written = Mutex::new(Some(opened.held()));
             Ok((opened, KeyFile { path, sealing, written, is_first }))
         }
+        // Every upgrade of an image ends here. The file stays until the new key replaces it, so this node does not count as unused.
+        Err(error) if config.is_unattended() => {
+            let aside = set_sealed_aside(data_dir)?;
+            tracing::warn!(reason = %error, path = ?aside, "the data folder was sealed by another image; this node joins with a new key");
+            Ok((NodeKey::new(fresh()?), KeyFile { path, sealing, written: Mutex::default(), is_first }))
+        }
         Err(error) => bail!(
             "{}: {error}. This folder was written by other code or on another machine; start it there, or move it away to join with a new key and \
              without a share (--accept-share-loss)",
             path.display()
         ),
     }
+}
+
+/// Moves what only another sealing key can read into a folder of its own, with a copy of the node key. The audit log stays in use.
+fn set_sealed_aside(data_dir: &Path) -> anyhow::Result<Option<PathBuf>> {
+    let aside = move_aside(data_dir, &["raft", "shares"])?;
+    if let Some(aside) = &aside {
+        std::fs::copy(data_dir.join(NODE_KEY_FILE), aside.join(NODE_KEY_FILE)).context("cannot keep the sealed node key")?;
+    }
+    Ok(aside)
 }
 
 fn fresh() -> anyhow::Result<Secret<32>> {

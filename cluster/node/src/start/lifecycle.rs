@@ -67,8 +67,8 @@ pub(crate) async fn run(config: Config, socket: NativeSocket, metrics: Metrics, 
     let Some(config) = forming::seated(config, &shutdown).await? else { return Ok(()) };
     let definition = definition(&config)?;
     let identity = {
-        let (device, dir, lineage_id, seat) = (config.device.clone(), config.data_dir.clone(), definition.lineage_id(), config.seat);
-        tokio::task::spawn_blocking(move || Identity::open(&device, &dir, &lineage_id, seat)).await.context("device thread")??
+        let (config, lineage_id) = (config.clone(), definition.lineage_id());
+        tokio::task::spawn_blocking(move || Identity::open(&config, &lineage_id)).await.context("device thread")??
     };
     let kept = Kept { identity, shares: ShareHolderPool::start(threads(), 1024, *definition.cluster_id()) };
     let mut last_store = None;
@@ -170,7 +170,7 @@ async fn live(
         phase,
         known: Arc::clone(&trust.known),
         seals: identity.sealing.is_some(),
-        accept_share_loss: config.accept_share_loss,
+        accept_share_loss: config.accept_share_loss || config.is_unattended(),
         is_onboarded: Box::new(move || Consent::load(&data_dir).is_ok_and(|consent| consent.by() == Some(By::Onboard))),
         writer: Arc::new(LogWriter::start(Arc::clone(&store), WRITER_QUEUE).context("storage writer")?),
         // Without a sealing key, a restart cannot replay the Raft log.

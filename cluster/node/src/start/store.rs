@@ -11,6 +11,7 @@ use dstack_storage::{EngineKind, LogStore, RecordKey, StoreConfig};
 use tracing::info;
 
 use super::boot_record::{self, BootRecord};
+use crate::adapters::files::move_aside;
 use crate::audit::files::FRONTIERS;
 use crate::config::Config;
 
@@ -113,18 +114,7 @@ fn open_store(
 /// # Errors
 /// A file cannot be moved: the node must not start on it.
 pub(crate) fn set_aside(data_dir: &Path) -> anyhow::Result<Option<PathBuf>> {
-    let there: Vec<&str> = OF_THE_LOG.into_iter().filter(|name| data_dir.join(name).exists()).collect();
-    if there.is_empty() {
-        return Ok(None);
-    }
-    let free = (1u32..).map(|number| data_dir.join(format!("aside-{number}"))).find(|path| !path.exists());
-    let aside = free.context("no name is left for the records")?;
-    std::fs::create_dir(&aside).with_context(|| format!("cannot create {}", aside.display()))?;
-    for name in there {
-        let from = data_dir.join(name);
-        std::fs::rename(&from, aside.join(name)).with_context(|| format!("cannot move {}", from.display()))?;
-    }
-    Ok(Some(aside))
+    move_aside(data_dir, &OF_THE_LOG)
 }
 
 #[cfg(test)]

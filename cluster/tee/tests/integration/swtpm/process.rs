@@ -147,7 +147,7 @@ impl Swtpm {
             .unwrap();
     }
 
-    fn context(&self) -> Context {
+    pub(crate) fn context(&self) -> Context {
         Context::new(TctiNameConf::from_str(&self.tcti()).unwrap()).unwrap()
     }
 }
