@@ -78,6 +78,9 @@ enum Command {
         /// Build a node that can ask contracts on a chain
         #[arg(long, conflicts_with = "from")]
         chain: bool,
+        /// The image's kernel (docs/boot.md)
+        #[arg(long, default_value = "debian")]
+        kernel: tee::node_parts::Kernel,
     },
     /// Read-only: format, lints, tidy, dependency rules, documentation, the site
     Check,
@@ -177,9 +180,9 @@ fn run(shell: &Shell, command: Command) -> anyhow::Result<()> {
         Command::Demo { story, keep } => demo::run(shell, story, keep),
         Command::Kit => tee::print_kit(shell),
         Command::ChainKit => chain_kit::make(shell).map(|kit| println!("export {}={}", chain_kit::VARIABLE, kit.display())),
-        Command::NodeParts { from, chain } => {
+        Command::NodeParts { from, chain, kernel } => {
             let variant = if chain { variants::IMAGE_WITH_CHAIN } else { variants::IMAGE };
-            let parts = tee::node_parts::make(shell, &package::image_node(shell, from.as_deref(), variant)?)?;
+            let parts = tee::node_parts::make(shell, &package::image_node(shell, from.as_deref(), variant)?, kernel)?;
             println!("export {}={}", tee::node_parts::VARIABLE, parts.display());
             Ok(())
         }

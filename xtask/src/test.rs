@@ -98,7 +98,7 @@ fn prepare_system(shell: &Shell) -> anyhow::Result<Vec<(&'static str, PathBuf)>>
     variables.extend(chain_kit::for_tests(shell)?.map(|kit| (chain_kit::VARIABLE, kit)));
     // The kit and the parts of a node image both need Debian's kernel, so there are both or none.
     if let Some(kit) = kit {
-        let parts = tee::node_parts::make(shell, &shell.target().join("debug/dstack-kms"))?;
+        let parts = tee::node_parts::make(shell, &shell.target().join("debug/dstack-kms"), tee::node_parts::Kernel::Debian)?;
         variables.extend([(tee::KIT_VARIABLE, kit), (tee::node_parts::VARIABLE, parts)]);
     }
     Ok(variables)

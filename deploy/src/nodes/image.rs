@@ -2,7 +2,7 @@
 //!
 //! The host cannot influence what that program runs. Its loader ignores boot options and reads no other file, and on TDX it replaces the
 //! ACPI tables. This is why RTMR0 need not be part of a node's name.
-//! Source: ADR 0068.
+//! Source: ADR 0068, ADR 0077; docs/boot.md lists every input and output of its boot.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,13 +24,37 @@ const KERNEL: &str = "vmlinuz";
 const LOADER: &str = "loader.efi";
 /// The folder whose files are those of the ramdisk.
 const ROOT: &str = "ramdisk/";
-const PROGRAMS: [&str; 4] = ["ramdisk/bin/busybox", "ramdisk/sbin/chronyd", "ramdisk/sbin/dstack-kms", "ramdisk/sbin/mke2fs"];
+const PROGRAMS: [&str; 7] = [
+    "ramdisk/bin/busybox",
+    "ramdisk/sbin/chronyd",
+    "ramdisk/sbin/confine",
+    "ramdisk/sbin/dstack-kms",
+    "ramdisk/sbin/e2fsck",
+    "ramdisk/sbin/fuse2fs",
+    "ramdisk/sbin/mke2fs",
+];
 /// The loader has this text. Any other, such as systemd's, takes arguments and files from the host.
 const LOADER_MARK: &[u8] = b"dstack-loader-1";
 const PARTS_BYTES_MAX: u64 = 1 << 30;
-/// The console has no input, and shows no register on request. Not even root can load other code into the kernel, or read its memory.
-const ARGUMENTS: &str = "console=ttyS0 loglevel=5 printk.devkmsg=on panic=10 oops=panic sysctl.kernel.sysrq=0 lockdown=confidentiality \
-                         module.sig_enforce=1 efi=noruntime random.trust_cpu=on random.trust_bootloader=off";
+/// The kernel's arguments on every platform.
+const ARGUMENTS: [&str; 6] = [
+    // A host has many ways to make the kernel report the running program's registers, so the kernel gets nowhere to print. Without any
+    // `console`, it would choose one by itself. `init` writes the node's log to the serial port.
+    "console=null panic=10 oops=panic",
+    // The drivers that take input are built into Debian's kernel.
+    "initcall_blacklist=i8042_init,atkbd_init,virtio_console_init sysctl.kernel.sysrq=0",
+    // A host provokes these reports by pausing the processor.
+    "nowatchdog rcupdate.rcu_cpu_stall_suppress=1 sysctl.kernel.hung_task_timeout_secs=0",
+    // On a busy host the test of the timer fails, and the kernel falls back on an 8259, which a TD lacks. Under KVM it skips the test too.
+    "no_timer_check",
+    // Not even root can load other code into the kernel, or read its memory.
+    "lockdown=confidentiality module.sig_enforce=1 efi=noruntime",
+    "random.trust_cpu=on random.trust_bootloader=off",
+];
+/// The host writes kvmclock, and the kernel would also take the frequency of the time stamp counter from it. See `check-clock`.
+const CLOCK_OF_A_TD: &str = "no-kvmclock clocksource=tsc";
+/// Without ACPI tables, the kernel must be told that Google's TPM is where a PC has one.
+const TPM_OF_A_PC: &str = "tpm_tis.force=1 tpm_tis.interrupts=0";
 
 /// The kernel, the loader and the programs, by their paths.
 #[derive(Debug, Clone)]
@@ -103,16 +127,19 @@ pub(super) fn build(deployment: &Deployment, cloud: Cloud, parts: &Parts, softwa
     tree.add("etc/node.toml", 0o644, config.clone().into_bytes());
     tree.add("etc/chrony.conf", 0o644, deployment.time_config().into_bytes());
     tree.add("etc/passwd", 0o644, b"nobody:x:65534:65534::/:\n".to_vec());
+    tree.add("etc/check-clock", 0o755, include_bytes!("templates/check-clock").to_vec());
     tree.add("etc/lease", 0o755, include_bytes!("templates/lease").to_vec());
     tree.add("init", 0o755, include_bytes!("templates/init").to_vec());
     // A host could grant so little memory that the kernel unpacks only the first files. `init` looks for this one.
     tree.add("~last", 0o644, b"whole\n".to_vec());
     let ramdisk = tree.ramdisk();
 
-    // AWS can read an instance's memory anyway, and only its tables name its TPM. Google's TPM is where a PC has one.
+    // AWS can read an instance's memory anyway, and only its tables name its TPM.
     let uses_acpi = cloud == Cloud::Aws || deployment.dangerous_use_acpi;
-    let platform = if cloud == Cloud::Gcp && !uses_acpi { " tpm_tis.force=1 tpm_tis.interrupts=0" } else { "" };
-    let arguments = Vec::from_iter(format!("{ARGUMENTS}{platform}\0").encode_utf16().flat_map(u16::to_le_bytes));
+    let clock = (cloud != Cloud::Aws).then_some(CLOCK_OF_A_TD);
+    let tpm = (cloud == Cloud::Gcp && !uses_acpi).then_some(TPM_OF_A_PC);
+    let arguments = Vec::from_iter(ARGUMENTS.into_iter().chain(clock).chain(tpm)).join(" ");
+    let arguments = Vec::from_iter(arguments.encode_utf16().chain([0]).flat_map(u16::to_le_bytes));
     let malformed = |name: &str| DeployError::input(name, "is no UEFI program for x86-64", FIX);
     let digest =
         |program: &[u8], name| Program::parse(program).and_then(|program| program.digest::<Sha384>()).ok_or_else(|| malformed(name));

@@ -40,8 +40,8 @@ const DISK_DRIVERS: &[&str] = &[
     "crc32c_generic",
     "ext4",
 ];
-/// The disks and network cards of Google Cloud, AWS and QEMU; ext4; quotes of a TD.
-const NODE_DRIVERS: &[&str] = &["nvme", "gve", "ena", "virtio_pci", "virtio_blk", "virtio_net", "crc32c_generic", "ext4", "tdx_guest"];
+/// The disks and network cards of Google Cloud, AWS and QEMU; quotes of a TD.
+const NODE_DRIVERS: &[&str] = &["nvme", "gve", "ena", "virtio_pci", "virtio_blk", "virtio_net", "tdx_guest"];
 /// Debian's kernel does not read virtio-mmio devices from its command line, the only place where QEMU names them.
 const OWN: &str = "vmmio_cmdline";
 const OWN_SOURCE: &str = include_str!("assets/vmmio_cmdline.c");
@@ -55,9 +55,7 @@ pub(super) fn have(shell: &Shell, cache: &Cache) -> anyhow::Result<PathBuf> {
     if let Some(there) = cache.find("linux", &key) {
         return Ok(there);
     }
-    let codename = codename(shell)?;
-    // Bookworm's own kernel has no driver of the NSM; the compiler must be that of the release.
-    let suite = if codename == "bookworm" { "bookworm-backports".to_owned() } else { codename };
+    let suite = suite(shell)?;
     let workshop = cache.workshop("linux")?;
     let step = Step::begin("enclave kernel", "50 MB from Debian and some seconds", workshop.join("log"));
     Apt::at_hand(shell)?.install(shell, PACKAGES)?;
@@ -95,6 +93,12 @@ pub(super) fn have(shell: &Shell, cache: &Cache) -> anyhow::Result<PathBuf> {
     }
     step.end();
     cache.keep(&workshop, &product, "linux", &version, &key)
+}
+
+/// The suite of the kernel. Bookworm's own kernel has no driver of the NSM; the compiler must be that of the release.
+pub(super) fn suite(shell: &Shell) -> anyhow::Result<String> {
+    let codename = codename(shell)?;
+    Ok(if codename == "bookworm" { "bookworm-backports".to_owned() } else { codename })
 }
 
 /// `6.12.95+deb12`, of what the meta package depends on.

@@ -6,6 +6,7 @@
 pub(crate) mod apt;
 mod kernel;
 pub(crate) mod node_parts;
+mod own_kernel;
 mod programs;
 mod qemu;
 mod vsock;

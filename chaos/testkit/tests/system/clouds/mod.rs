@@ -5,7 +5,9 @@
 mod enclave;
 mod google;
 mod images;
+mod node_console;
 mod node_image;
+mod node_sealing;
 mod nodes;
 
 use std::path::Path;

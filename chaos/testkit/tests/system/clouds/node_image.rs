@@ -1,7 +1,7 @@
 //! The node image under OVMF and swtpm, on a hostile host, as a member of a cluster.
 //!
-//! QEMU has no TDX. So a script takes the node's place in the image, reports what the firmware has logged, relays to an emulated TEE, and
-//! starts the real node. `MACHINES=3` boots three images instead of one, which is too slow for every run.
+//! QEMU has no TDX. So a script takes the launcher's place in the image, reports what the firmware has logged, relays to an emulated TEE,
+//! and starts the real node. `MACHINES=3` boots three images instead of one, which is too slow for every run.
 
 use std::fs;
 use std::path::Path;
@@ -14,43 +14,81 @@ use dstack_deploy::nodes::{Cloud, Identity};
 use dstack_processes::{Binaries, ClusterError, Process, free_port, until, value};
 use sha2::{Digest as _, Sha384};
 
-use super::{has, nodes, sh};
+use super::{has, node_console, nodes, sh};
 
-/// The test's own `dstack-kms`. The other nodes are on the host's loopback, which the machine reaches as 10.0.2.2.
+/// The test's own `confine`. The other nodes are on the host's loopback, which the machine reaches as 10.0.2.2.
 const WRAPPER: &str = r#"#!/bin/busybox sh
 export PATH=/bin
+case "$*" in */sbin/dstack-kms*) ;; *) exec /sbin/real-confine "$@" ;; esac
 mount -t securityfs security /sys/kernel/security
 hexdump -ve '400/1 "%02x" "\n"' /sys/kernel/security/tpm0/binary_bios_measurements | sed 's/^/log=/'
 echo "arguments=$(cat /proc/cmdline)"
 echo "sees=$(ls -d /sys/firmware/acpi /dev/tpmrm0 /sys/kernel/config/tsm 2> /dev/null | xargs)"
 echo "tables=$(dmesg | sed -n 's/.*ACPI: \([A-Z]\{4\}\) 0x.*/\1/p' | xargs)"
 echo "year=$(date +%Y)"
+echo "consoles=$(cat /proc/consoles)"
+echo "drivers=$(ls -d /sys/bus/platform/drivers/i8042 /sys/bus/virtio/drivers/virtio_console /sys/class/input/* 2> /dev/null | xargs)"
+echo "data=$(grep ' /data/node ' /proc/mounts | cut -d' ' -f3)"
+
+# Each attempt is made as root, and then with the node's rights.
+rights=$(echo "$*" | sed 's/ -- .*//')
+attempt() { echo "attempt=$1: $(for as in "" "/sbin/real-confine $rights --"; do $as /bin/sh -c "$2" > /dev/null 2>&1 && echo yes || echo no; done | xargs)"; }
+attempt "open the TPM" ': <> /dev/tpmrm0'
+attempt "ask for a quote" 'mkdir /sys/kernel/config/tsm/report/a 2>&1 | grep "No such device"'
+attempt "change a program" ': >> /etc/lease'
+attempt "run a new program" 'cp /etc/lease /run/cluster/$$ && /run/cluster/$$ other'
+attempt "read a disk" ': < /dev/nvme0n2'
+attempt "read the kernel's log" 'dmesg'
+attempt "signal init" 'kill -0 1'
+attempt "open a netlink socket" 'ip link'
+attempt "make a call outside the list" 'taskset 1 true'
+(sleep 2; for name in dstack-kms fuse2fs udhcpc; do
+    until pid=$(pidof $name); do sleep 1; done
+    echo "rights=$name" $(awk '/^(Uid|CapEff|CapBnd|NoNewPrivs|Seccomp):/ { sub(/^0+/, "", $2); print $2 + 0 }' /proc/$pid/status)
+done) &
+
+# QEMU is no TD, so `init` has not checked the clock. Nor can the kernel always calibrate an emulated counter, so a file stands in.
+echo jiffies > /run/source
+mount --bind /run/source /sys/devices/system/clocksource/clocksource0/current_clocksource
+clock() { echo "clock=$(/etc/check-clock | sed 's/.*clock: //')"; }
+clock; echo tsc > /run/source; clock
+echo "Hypervisor detected: VMware" > /dev/kmsg; clock
+
+(socat -u TCP-LISTEN:9 /dev/null; COMPUTE) &
 socat UNIX-LISTEN:/run/tee,fork TCP:10.0.2.100:1 &
 for port in PORTS; do socat TCP-LISTEN:$port,fork,nodelay TCP:10.0.2.2:$port,nodelay & done
 until [ -e /run/tee ]; do sleep 1; done
-exec /sbin/node "$@"
+exec /sbin/real-confine "$@"
 "#;
-const PARTS: &str = r#"rm -r parts; cp -r "$DSTACK_NODE_PARTS" parts; mv parts/ramdisk/sbin/dstack-kms parts/ramdisk/sbin/node; cp wrapper parts/ramdisk/sbin/dstack-kms
+const PARTS: &str = r#"rm -r parts; cp -r "$DSTACK_NODE_PARTS" parts
+mv parts/ramdisk/sbin/confine parts/ramdisk/sbin/real-confine; cp wrapper parts/ramdisk/sbin/confine
 cp /usr/bin/socat parts/ramdisk/bin/
 for library in $(ldd /usr/bin/socat | grep -o '/[^ ]* (' | cut -d' ' -f1); do install -D $library parts/ramdisk$library; done
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=time -addext subjectAltName=IP:10.0.2.2 -keyout time.key -out time.crt
 cp time.crt parts/ramdisk/etc/ssl/certs/ca-certificates.crt"#;
 /// Debian 12's QEMU corrupts the flags when it emulates CMPXCHG16B. A TD has no 8259 interrupt controller. The host's clock is years behind.
 const QEMU: &str = "exec qemu-system-x86_64 -M q35,pic=off -accel tcg -cpu max,-cx16 -m 1024 -nodefaults -display none -serial stdio -no-reboot \
+    -monitor unix:monitor,server,nowait -device virtio-serial-pci \
     -rtc base=2020-01-01 -drive if=pflash,format=raw,readonly=on,file=/usr/share/OVMF/OVMF_CODE_4M.fd -drive if=pflash,format=raw,file=vars \
     -device nvme,serial=pd -drive if=none,id=boot,format=raw,file=boot.raw -device nvme-ns,drive=boot \
     -drive if=none,id=data,format=raw,file=data.raw -device nvme-ns,drive=data \
     -chardev socket,id=c,path=tpm -tpmdev emulator,id=t,chardev=c -device tpm-tis,tpmdev=t -device virtio-net-pci,netdev=net,romfile= \
-    -netdev 'user,id=net,guestfwd=tcp:10.0.2.100:1-cmd:socat - UNIX-CONNECT:tee,hostfwd=tcp:127.0.0.1:PORT-:7001'";
-const MRTD: [u8; 48] = [7; 48];
+    -netdev 'user,id=net,guestfwd=tcp:10.0.2.100:1-cmd:socat - UNIX-CONNECT:tee,hostfwd=tcp:127.0.0.1:PORT-:7001,hostfwd=tcp:127.0.0.1:SIGNAL-:9'";
+pub(super) const MRTD: [u8; 48] = [7; 48];
 
-fn spawn(dir: &Path, name: &str, script: &str) -> Process {
+pub(super) fn spawn(dir: &Path, name: &str, script: &str) -> Process {
     let (mut command, path) = (Command::new("sh"), std::env::var_os("PATH").unwrap().display().to_string());
     command.args(["-euc", script]).current_dir(dir).env("PATH", format!("{}:{path}", Binaries::find().unwrap().folder().display()));
     Process::spawn(name, &command, &dir.join(format!("{name}.log"))).unwrap()
 }
 
-fn await_line(process: &mut Process, text: &str) -> String {
+/// Starts a node as a process in `home`, with the configuration of the image for one's own hosts.
+pub(super) fn spawn_node(home: &Path, port: u16) -> Process {
+    let local = format!(r#"s,/run/tee,tee,; s,"/etc,"../up,g; s,"/,",; s/0.0.0.0:7001/127.0.0.1:{port}/; s/0.0.0.0:[0-9]*/127.0.0.1:0/"#);
+    spawn(home, "node", &format!("sed '{local}' ../up/tdx/node.toml > node.toml; exec dstack-kms --config node.toml"))
+}
+
+pub(super) fn await_line(process: &mut Process, text: &str) -> String {
     until(text, Duration::from_secs(400), || {
         process.check_running()?;
         Some(process.log_text())
@@ -66,8 +104,10 @@ fn the_image_boots_as_computed_whatever_its_host_says_and_holds_a_share() {
     let machines: usize = std::env::var_os("MACHINES").map_or(1, |count| count.to_str().unwrap().parse().unwrap());
     let (dir, dstack) = (dir.path(), Binaries::find().unwrap().path("dstack").unwrap().display().to_string());
     let [nts_port, ports @ ..] = [(); 4].map(|()| free_port().unwrap());
+    let signal_ports = ports.map(|_| free_port().unwrap());
     let ntp_port = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    fs::write(dir.join("wrapper"), WRAPPER.replace("PORTS", &ports.map(|port| port.to_string()).join(" "))).unwrap();
+    let wrapper = WRAPPER.replace("COMPUTE", node_console::COMPUTE);
+    fs::write(dir.join("wrapper"), wrapper.replace("PORTS", &ports.map(|port| port.to_string()).join(" "))).unwrap();
     sh(dir, PARTS);
     let server = format!("'port {ntp_port}' 'ntsport {nts_port}' 'bindaddress 127.0.0.1' 'ntsservercert time.crt' 'ntsserverkey time.key'");
     let rest = "'local stratum 1' allow 'cmdport 0' 'bindcmdaddress /' 'pidfile time.pid' 'ntsprocesses 0'";
@@ -99,13 +139,7 @@ fn the_image_boots_as_computed_whatever_its_host_says_and_holds_a_share() {
         let machine = await_line(&mut tee, "ready\n").split_once("identity=").unwrap().1.lines().next().unwrap().to_owned();
         helpers.push(tee);
         if cloud == Cloud::Tdx {
-            let local =
-                format!(r#"s,/run/tee,tee,; s,"/etc,"../up,g; s,"/,",; s/0.0.0.0:7001/127.0.0.1:{port}/; s/0.0.0.0:[0-9]*/127.0.0.1:0/"#);
-            helpers.push(spawn(
-                &home,
-                "node",
-                &format!("sed '{local}' ../up/tdx/node.toml > node.toml; exec dstack-kms --config node.toml"),
-            ));
+            helpers.push(spawn_node(&home, port));
             continue;
         }
         fs::write(dir.join(format!("up/machines/kms-{at}")), format!("127.0.0.1:{port} {machine}\n")).unwrap();
@@ -113,14 +147,15 @@ fn the_image_boots_as_computed_whatever_its_host_says_and_holds_a_share() {
         sh(&home, "cp ../up/gcp/disk.raw boot.raw; truncate -s 10G boot.raw; truncate -s 1G data.raw");
         fs::write(home.join("vars"), with_boot_option("console=ttyS0 rdinit=/bin/busybox -- echo taken over")).unwrap();
         helpers.push(spawn(&home, "tpm", "exec swtpm socket --tpm2 --tpmstate dir=. --ctrl type=unixio,path=tpm"));
-        let qemu = format!("until [ -e tpm ]; do sleep 0.1; done; {}", QEMU.replace("PORT", &port.to_string()));
+        let qemu = QEMU.replace("PORT", &port.to_string()).replace("SIGNAL", &signal_ports[at].to_string());
+        let qemu = format!("until [ -e tpm ]; do sleep 0.1; done; {qemu}");
         consoles.push(spawn(&home, "console", &qemu));
     }
 
     let console = await_line(&mut consoles[0], "waits for `dstack cluster form`");
-    let lines = |key: &str| Vec::from_iter(console.lines().filter_map(|line| Some(line.split_once(&format!("] {key}="))?.1.trim())));
+    let lines = |key: &str| values(&console, key);
     assert!(console.contains("starting Boot0777") && !console.contains("taken over"), "{console}");
-    assert!(lines("arguments")[0].ends_with("=off tpm_tis.force=1 tpm_tis.interrupts=0"), "{console}");
+    assert!(lines("arguments")[0].ends_with("=off no-kvmclock clocksource=tsc tpm_tis.force=1 tpm_tis.interrupts=0"), "{console}");
     assert_eq!((lines("sees")[0], lines("year")[0] > "2025"), ("/dev/tpmrm0 /sys/kernel/config/tsm", true));
     assert_eq!(lines("tables"), ["RSDP XSDT APIC"]);
     the_log_has_what_was_computed(&hex::decode(lines("log").concat()).unwrap(), &identity);
@@ -128,8 +163,41 @@ fn the_image_boots_as_computed_whatever_its_host_says_and_holds_a_share() {
     sh(dir, &format!("{dstack} cluster form up --key alice.key --yes --collateral bundle.json --timeout 5m"));
     sh(dir, &format!("{dstack} cluster may-stop 2 --genesis up/cluster --wait 2m"));
     await_line(&mut consoles[0], "certificate of the dstack listener installed");
-    consoles[0].kill();
-    assert!(sh(dir, "e2fsck -y kms-0/data.raw > /dev/null || true; debugfs -R 'ls node' kms-0/data.raw").contains("handover.bin"));
+    the_node_is_confined(&await_line(&mut consoles[0], "rights=udhcpc"));
+    the_host_sees_no_register(&dir.join("kms-0"), &mut consoles[0], signal_ports[0]);
+    assert!(sh(dir, "e2fsck -y kms-0/data.raw > /dev/null || true; debugfs -R ls kms-0/data.raw").contains("handover.bin"));
+}
+
+/// What the wrapper has reported under `key`.
+fn values<'a>(console: &'a str, key: &str) -> Vec<&'a str> {
+    console.lines().filter_map(|line| line.strip_prefix(key)?.strip_prefix('=')).map(str::trim).collect()
+}
+
+fn the_node_is_confined(console: &str) {
+    let allowed = ["open the TPM", "ask for a quote"].map(|what| format!("{what}: yes yes"));
+    let attempts = values(console, "attempt");
+    assert!(
+        attempts.len() == 9 && attempts[..2] == allowed && attempts[2..].iter().all(|line| line.ends_with(": yes no")),
+        "{attempts:#?}"
+    );
+    // The user, the effective and the bounding capabilities in hex, no new privileges, and a filter of system calls.
+    assert_eq!(values(console, "rights"), ["dstack-kms 100 2 2 1 2", "fuse2fs 101 0 0 1 2", "udhcpc 102 3400 3400 1 2"]);
+    assert_eq!(values(console, "data"), ["fuse"]);
+    assert_eq!(values(console, "clock"), ["expected the clock source tsc, got jiffies", "", "expected the hypervisor KVM, got VMware"]);
+}
+
+/// Ends the machine. A connection to `signal_port` makes it busy.
+fn the_host_sees_no_register(home: &Path, qemu: &mut Process, signal_port: u16) {
+    sh(home, &format!("echo | socat -u - TCP:127.0.0.1:{signal_port}"));
+    await_line(qemu, "computing");
+    node_console::pause(home, qemu);
+    node_console::press_the_key(home);
+    node_console::break_the_processor(home);
+    // The kernel reboots ten seconds after its panic, which shows that it has made its report.
+    assert!(qemu.wait(Duration::from_secs(200)).unwrap().success());
+    let console = qemu.log_text();
+    assert_eq!([values(&console, "consoles"), values(&console, "drivers")], [[""]; 2]);
+    assert!(!["RIP", "RAX", "Hardware Error", "Kernel panic"].iter().any(|word| console.contains(word)), "{console}");
 }
 
 /// A TD's firmware logs into RTMR1 what OVMF logs into PCRs 2 to 6, but with one separator. The kernel logs into PCR 9 or RTMR2.

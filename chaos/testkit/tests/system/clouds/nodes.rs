@@ -39,7 +39,7 @@ pub(crate) fn workplace() -> Option<tempfile::TempDir> {
     let make = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../core/attest/tests/endorsement/make.py");
     sh(dir.path(), &format!(r#"sed 's/"faketime", "2026-01-01", //' {} > make.py; python3 make.py"#, make.display()));
     sh(dir.path(), r"mkdir later; sed 's/\[7\]/[8]/' make.py > later/make.py; python3 later/make.py");
-    sh(dir.path(), &format!("cp -r {} parts; rm -r parts/ramdisk/modules; : > parts/ramdisk/sbin/dstack-kms", parts.display()));
+    sh(dir.path(), &format!("cp -r {} parts; rm -rf parts/ramdisk/modules; : > parts/ramdisk/sbin/dstack-kms", parts.display()));
     let bundle = CollateralBundle::parse(roots.bundle()).unwrap();
     let pool = bundle.x509().clone().with_endorsements([&fs::read(dir.path().join("firmware.binarypb")).unwrap()]).unwrap();
     fs::write(dir.path().join("bundle.json"), CollateralBundle::compose(bundle.tdx_platforms(), &pool).unwrap().bytes()).unwrap();
