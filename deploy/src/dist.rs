@@ -7,14 +7,18 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::compose::Compose;
-use crate::gcp::{self, GuestOs, Placement};
+use crate::gcp::{self, Firmware, GuestOs, Placement};
 use crate::image::{Digest, Source};
 use crate::nitro::{self, Kernel, Programs};
 use crate::{DeployError, OutputFile};
 
 pub const IDENTITY_FILE: &str = "identity.json";
-const IMAGE_ID_ALLOWED: &str = "the policy lists an image id, so anybody with a TDX host can get the app's keys (docs/clouds.md)";
-const NO_OS_ALLOWED: &str = "the policy allows no OS on Google Cloud yet: propose it with --os-evidence of a boot that you trust";
+const UNSAFE_IMAGE_ID: &str =
+    "the policy lists an unsafe image id, so anybody with a TDX host can get the app's keys (docs/boot-guests.md)";
+const OLD_STUB: &str = "the policy allows no OS on Google Cloud, because this OS lets its host replace the kernel's arguments unnoticed: \
+                        give one with systemd-stub 257 (docs/boot-guests.md)";
+const NO_SANDBOX: &str = "the policy allows no OS on Google Cloud yet, because no AML sandbox was found in the kernel: give --firmware, or \
+                          propose it with --os-evidence of a boot that you trust";
 
 /// The choices of a build. `identity.json` records them, so that it can be repeated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -27,7 +31,7 @@ pub struct Settings {
     pub dstack_nodes: Vec<String>,
     pub nitro: Option<nitro::Size>,
     pub gcp: Option<Placement>,
-    /// Whether the policy lists the image id, under which anybody with a TDX host can run other code (ADR 0066).
+    /// Whether the policy lists the image id even if anybody with a TDX host can run other code under it (ADR 0078).
     pub dangerous_allow_image_id: bool,
 }
 
@@ -46,6 +50,8 @@ pub struct Inputs<'a> {
     pub images: &'a Source,
     pub enclave: Option<(Kernel, Programs)>,
     pub os: Option<GuestOs>,
+    /// With it, the policy names the OS together with the type of machine.
+    pub firmware: Option<Firmware>,
     /// The cluster's software roots, DER; none in production.
     pub software_roots: Vec<Vec<u8>>,
     /// Collateral, genesis document and roster, in the order of [`CLUSTER_FILES`]. They are not measured.
@@ -62,6 +68,34 @@ pub struct Dist {
     pub nitro: Option<nitro::Identity>,
     pub gcp: Option<gcp::Identity>,
     pub warnings: Vec<String>,
+}
+
+/// The part of the policy that allows the OS on Google Cloud.
+#[derive(Default)]
+struct AllowedOs {
+    names: Vec<String>,
+    accepts_unmeasured_arguments: bool,
+    warning: Option<&'static str>,
+}
+
+impl AllowedOs {
+    /// A host has two ways into a guest that RTMR1 does not show. Against a boot option only RTMR2 helps, because `BootNext` is not in
+    /// RTMR0. Against code in the ACPI tables either RTMR0 or the kernel's sandbox does.
+    fn of(os: &GuestOs, identity: &gcp::Identity, settings: &Settings) -> Self {
+        let by_image_id = Self { names: vec![identity.image_id.clone()], ..Self::default() };
+        if settings.dangerous_allow_image_id {
+            let warning = (!os.measures_arguments() || !os.has_aml_sandbox).then_some(UNSAFE_IMAGE_ID);
+            Self { accepts_unmeasured_arguments: !os.measures_arguments(), warning, ..by_image_id }
+        } else if !os.measures_arguments() {
+            Self { warning: Some(OLD_STUB), ..Self::default() }
+        } else if !identity.boot_ids.is_empty() {
+            Self { names: identity.boot_ids.clone(), ..Self::default() }
+        } else if os.has_aml_sandbox {
+            by_image_id
+        } else {
+            Self { warning: Some(NO_SANDBOX), ..Self::default() }
+        }
+    }
 }
 
 /// Builds every target of `settings`. `progress` is told what is being fetched.
@@ -93,15 +127,18 @@ pub fn build(app: &App<'_>, settings: &Settings, inputs: &Inputs<'_>, progress: 
         let parts = parts.into_iter().chain(kernel.modules.iter().map(|(name, module)| (name.as_str(), module)));
         recorded.extend(parts.map(|(name, bytes)| (name, hex::encode(Digest::of(bytes).0))));
     }
+    let mut allowed_os = AllowedOs::default();
     if let Some(placement) = &settings.gcp {
         let (os, sealed_env) = (inputs.os.as_ref().ok_or_else(|| missing("gcp", "give --os"))?, inputs.sealed_env.as_deref());
-        let machine = gcp::Machine { name, app_id, app_compose, listeners: dstack_nodes, sealed_env, placement, os };
+        let firmware = inputs.firmware.as_ref();
+        let machine = gcp::Machine { name, app_id, app_compose, listeners: dstack_nodes, sealed_env, placement, os, firmware };
         let (identity, files) = gcp::build(&compose, &machine, &mut dist.warnings)?;
-        let warning = if settings.dangerous_allow_image_id { IMAGE_ID_ALLOWED } else { NO_OS_ALLOWED };
-        dist.warnings.push(warning.to_owned());
+        allowed_os = AllowedOs::of(os, &identity, settings);
+        dist.warnings.extend(allowed_os.warning.map(str::to_owned));
         dist.files.extend(files);
         dist.gcp = Some(identity);
         recorded.insert("os", os.package_sha256.clone());
+        recorded.extend(firmware.into_iter().flat_map(|firmware| ["firmware", "machines"].into_iter().zip(firmware.inputs_sha256.clone())));
     }
     let compose_hash = hex::encode(Digest::of(app_compose).0);
     let identity = json!({
@@ -113,7 +150,7 @@ pub fn build(app: &App<'_>, settings: &Settings, inputs: &Inputs<'_>, progress: 
         "inputs": recorded,
         "settings": settings,
     });
-    dist.files.push(OutputFile::new("policy.toml", policy(name, settings, &compose_hash, &dist)));
+    dist.files.push(OutputFile::new("policy.toml", policy(name, settings, &compose_hash, &dist, &allowed_os)));
     dist.files.push(OutputFile::new(IDENTITY_FILE, format!("{identity:#}\n")));
     Ok(dist)
 }
@@ -143,13 +180,11 @@ fn missing(target: &str, fix: &'static str) -> DeployError {
 }
 
 /// The file for `dstack policy propose`. A JSON list of plain strings is valid TOML.
-fn policy(name: &str, settings: &Settings, compose_hash: &str, dist: &Dist) -> String {
-    let nitro = dist.nitro.iter().map(|nitro| ["nitro", &nitro.image_hash, &nitro.image_hash]);
-    let rows = Vec::from_iter(nitro.chain(dist.gcp.iter().map(|gcp| ["gcp-tdx", compose_hash, &gcp.image_id])));
-    let [platforms, compose_hashes, mut os_images] = [0, 1, 2].map(|at| Vec::from_iter(rows.iter().map(|row| row.get(at))));
-    if dist.gcp.is_some() && !settings.dangerous_allow_image_id {
-        os_images.pop();
-    }
+fn policy(name: &str, settings: &Settings, compose_hash: &str, dist: &Dist, allowed_os: &AllowedOs) -> String {
+    let enclave = dist.nitro.as_ref().map(|nitro| nitro.image_hash.as_str());
+    let platforms = Vec::from_iter(enclave.map(|_| "nitro").into_iter().chain(dist.gcp.as_ref().map(|_| "gcp-tdx")));
+    let compose_hashes = Vec::from_iter(enclave.into_iter().chain(dist.gcp.as_ref().map(|_| compose_hash)));
+    let os_images = Vec::from_iter(enclave.into_iter().chain(allowed_os.names.iter().map(String::as_str)));
     let [platforms, compose_hashes, os_images] = [platforms, compose_hashes, os_images].map(|list| json!(list));
     // Only the dstack listeners certify keys.
     let classes = if settings.dstack_nodes.is_empty() { json!(["disk", "env", "k256"]) } else { json!(["disk", "env", "k256", "p256"]) };
@@ -160,8 +195,12 @@ fn policy(name: &str, settings: &Settings, compose_hash: &str, dist: &Dist) -> S
         settings.app_id
     );
     if dist.gcp.is_some() {
-        let warning = if settings.dangerous_allow_image_id { IMAGE_ID_ALLOWED } else { NO_OS_ALLOWED };
         text += "# dstack's guest OS asks in legacy mode, in which the node that answers sees the keys.\nallow_legacy = true\n";
+    }
+    if allowed_os.accepts_unmeasured_arguments {
+        text += "accept_unmeasured_arguments = true\n";
+    }
+    if let Some(warning) = allowed_os.warning {
         text += &format!("# Note: {warning}.\n");
     }
     text

@@ -100,6 +100,7 @@ fn prepare_system(shell: &Shell) -> anyhow::Result<Vec<(&'static str, PathBuf)>>
     if let Some(kit) = kit {
         let parts = tee::node_parts::make(shell, &shell.target().join("debug/dstack-kms"), tee::node_parts::Kernel::Debian)?;
         variables.extend([(tee::KIT_VARIABLE, kit), (tee::node_parts::VARIABLE, parts)]);
+        variables.push((tee::systemd::VARIABLE, tee::systemd::have()?));
     }
     Ok(variables)
 }

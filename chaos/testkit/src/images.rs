@@ -15,6 +15,11 @@ pub fn guest_os(kernel: &Path, package: &Path) -> Result<(), ClusterError> {
     shell(include_str!("images/guest-os.sh"), &[kernel, package])
 }
 
+/// As [`guest_os`], with the stub and the `ukify` of the Debian packages that are unpacked in `systemd`.
+pub fn guest_os_with_stub(kernel: &Path, package: &Path, systemd: &Path) -> Result<(), ClusterError> {
+    shell(include_str!("images/guest-os.sh"), &[kernel, package, systemd])
+}
+
 /// Runs `script` in a temporary folder, with `paths` as its arguments.
 fn shell(script: &str, paths: &[&Path]) -> Result<(), ClusterError> {
     let work = tempfile::tempdir().map_err(|error| ClusterError::file(std::env::temp_dir(), error))?;

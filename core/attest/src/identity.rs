@@ -11,8 +11,8 @@ use sha2::{Digest, Sha256};
 use crate::{
     AttestError, GpuFacts, TcbAcceptance, TcbFacts,
     eventlog::{ProvenEvents, replay_runtime, tpm as tpm_log},
-    gcp::{Instance, VerifiedVtpm, endorsement_url},
-    nitro::VerifiedDocument,
+    gcp::{Instance, VerifiedVtpm, endorsement::Endorsed, endorsement_url},
+    nitro::{VerifiedDocument, tpm as nitro_tpm},
     snp,
     tdx::VerifiedTd,
     tpm::Bank,
@@ -34,7 +34,7 @@ pub struct VerifiedIdentity {
     compose_hash: Option<[u8; 32]>,
     instance_id: Vec<u8>,
     os_image_hash: Option<[u8; 32]>,
-    has_endorsed_firmware: bool,
+    firmware_svn: Option<u32>,
     /// PCR2 of a NitroTPM.
     pub(crate) drivers: Option<[u8; 48]>,
     key_provider: Vec<u8>,
@@ -87,7 +87,7 @@ impl VerifiedIdentity {
     /// - TDX: MRTD ‖ RTMR0 ‖ RTMR1 ‖ RTMR2 ‖ compose hash (zero if absent), 224 bytes.
     /// - GCP TDX: the same, then PCR0 ‖ PCR2, 288 bytes.
     /// - Nitro: PCR0 ‖ PCR1 ‖ PCR2, 144 bytes.
-    /// - NitroTPM: PCR4 ‖ PCR7 ‖ PCR12 ‖ compose hash, 176 bytes.
+    /// - NitroTPM: PCR4 ‖ PCR7 ‖ PCR12 ‖ compose hash, 176 bytes. PCR2 follows if the firmware has loaded a driver from outside itself.
     /// - SEV-SNP: launch measurement ‖ HOST_DATA, 80 bytes.
     #[must_use]
     pub fn measurement(&self) -> &[u8] {
@@ -125,32 +125,32 @@ impl VerifiedIdentity {
     /// - TDX: `None`. The `os-image-hash` event is only a claim, so a policy pins [`Self::measurement`] instead.
     /// - GCP TDX: `None`. The host runs the TPM and could make it name an image that the TD did not boot.
     /// - Nitro: SHA-256 over PCR0 to PCR2.
-    /// - NitroTPM: taken from the measurement document.
+    /// - NitroTPM: taken from the measurement document; `None` after a foreign driver, which can make that image run anything.
     /// - SEV-SNP: present only if the launch measurement was recomputed from a document of that image.
     #[must_use]
     pub const fn os_image_hash(&self) -> Option<[u8; 32]> {
         self.os_image_hash
     }
 
-    /// Whether the guest runs on Google Cloud, and the collateral has Google's endorsement of its MRTD.
+    /// The security version of the firmware, if the guest runs on Google Cloud and the collateral has Google's endorsement of its MRTD.
     #[must_use]
-    pub const fn has_endorsed_firmware(&self) -> bool {
-        self.has_endorsed_firmware
+    pub const fn firmware_svn(&self) -> Option<u32> {
+        self.firmware_svn
     }
 
     /// The endorsement that the collateral lacks for this guest on Google Cloud.
     #[must_use]
     pub fn missing_endorsement(&self) -> Option<MissingItem> {
-        let is_missing = self.platform == Platform::GcpTdx && !self.has_endorsed_firmware && !self.software_root;
+        let is_missing = self.platform == Platform::GcpTdx && self.firmware_svn.is_none() && !self.software_root;
         self.measurement.get(..48).filter(|_| is_missing).map(|mrtd| MissingItem::Link(endorsement_url(mrtd)))
     }
 
-    /// Records the endorsement of the firmware, if there is one: its expiry, and whether it ends at a software root.
-    pub(crate) fn with_endorsement(mut self, endorsement: Option<(UnixMillis, bool)>) -> Self {
-        if let Some((expiry, is_software)) = endorsement {
-            self.has_endorsed_firmware = true;
+    /// Records the endorsement of the firmware, if there is one.
+    pub(crate) fn with_endorsement(mut self, endorsement: Option<Endorsed>) -> Self {
+        if let Some(Endorsed { svn, expiry, has_software_root }) = endorsement {
+            self.firmware_svn = Some(svn);
             self.earliest_expiry = self.earliest_expiry.min(expiry);
-            self.software_root |= is_software;
+            self.software_root |= has_software_root;
         }
         self
     }
@@ -329,7 +329,7 @@ impl VerifiedIdentity {
             gpu: GpuFacts { policy_hash: config.gpu_policy_hash, ..GpuFacts::default() },
             launch_app_epoch: config.app_epoch,
             has_booted: false,
-            has_endorsed_firmware: false,
+            firmware_svn: None,
             drivers: None,
             tcb: tcb.clone(),
             snp_tcb: verified.chip_tcb(),
@@ -376,7 +376,7 @@ impl VerifiedIdentity {
             at_boot: AtBoot { mr_system: system(&[]), mr_aggregated: aggregated(&events.boot_register()) },
             key_provider,
             has_booted: events.is_ready(),
-            has_endorsed_firmware: false,
+            firmware_svn: None,
             drivers: None,
             gpu: GpuFacts::of(events),
             launch_app_epoch: None,
@@ -430,24 +430,25 @@ impl VerifiedIdentity {
         let compose_hash = events.exact::<32>("compose-hash", "compose-hash event")?;
         let key_provider = events.payload("key-provider").unwrap_or_default().to_vec();
         let boot = document.image();
+        let foreign_drivers = nitro_tpm::foreign_drivers(document)?;
         let aggregated = |events| Sha256::new().chain_update(boot).chain_update(replay_runtime(events)).finalize().into();
         let system = |provider: &[u8]| Sha256::new().chain_update(boot).chain_update(key_provider_hash(provider)).finalize().into();
         Ok(Self {
             platform: Platform::NitroTpm,
             report_data: *document.report_data()?,
-            measurement: [&boot[..], &compose_hash.unwrap_or_default()].concat(),
+            measurement: [&boot[..], &compose_hash.unwrap_or_default(), foreign_drivers].concat(),
             platform_identity: instance_name(document.module_id())?,
             device: document.module_id().into(),
             app_id: events.exact("app-id", "app-id event")?.map(AppId),
             compose_hash,
             instance_id: instance_id(events)?,
-            os_image_hash,
+            os_image_hash: os_image_hash.filter(|_| foreign_drivers.is_empty()),
             mr_system: system(&key_provider),
             mr_aggregated: aggregated(events.all()),
             at_boot: AtBoot { mr_system: system(&[]), mr_aggregated: aggregated(events.boot_events()) },
             key_provider,
             has_booted: events.is_ready(),
-            has_endorsed_firmware: false,
+            firmware_svn: None,
             drivers: document.pcrs().pcr(2).copied(),
             gpu: GpuFacts::of(events),
             launch_app_epoch: None,
@@ -482,7 +483,7 @@ impl VerifiedIdentity {
             gpu: GpuFacts::default(),
             launch_app_epoch: None,
             has_booted: false,
-            has_endorsed_firmware: false,
+            firmware_svn: None,
             drivers: None,
             mr_aggregated: image_hash,
             mr_system: image_hash,

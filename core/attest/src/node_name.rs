@@ -22,18 +22,22 @@ impl VerifiedIdentity {
 
     /// The image name, which begins with an [`image_id`] and the compose hash (zero if absent):
     ///
-    /// - GCP TDX: the id is of RTMR1 and RTMR2; 64 bytes. There is none unless Google has endorsed the firmware.
-    /// - TDX: the same, and then MRTD; 112 bytes.
-    /// - NitroTPM: the id is of PCR2 and PCR4; 64 bytes. Unlike the whole measurement, it covers the drivers that the firmware loaded.
+    /// - GCP TDX: the id is of RTMR1 and RTMR2, and the vTPM's PCR2 follows; 96 bytes. There is none unless Google has endorsed the
+    ///   firmware. The vTPM signs the hash of any quote, so without PCR2 another OS on the seat's instance could sign for a TD elsewhere.
+    /// - TDX: the id is of RTMR1 and RTMR2, and MRTD follows; 112 bytes.
+    /// - NitroTPM: the id is of PCR2 and PCR4; 64 bytes.
     #[must_use]
     pub fn image_name(&self) -> Option<Vec<u8>> {
         let (registers, _) = self.measurement().as_chunks::<48>();
-        let (id, firmware) = match (self.platform(), registers) {
+        let (id, suffix) = match (self.platform(), registers) {
             (Platform::Tdx, [mrtd, _, rtmr1, rtmr2, ..]) => (image_id(rtmr1, rtmr2), &mrtd[..]),
-            (Platform::GcpTdx, [_, _, rtmr1, rtmr2, ..]) if self.has_endorsed_firmware() => (image_id(rtmr1, rtmr2), &[][..]),
+            (Platform::GcpTdx, [_, _, rtmr1, rtmr2, ..]) if self.firmware_svn().is_some() => {
+                let pcr2 = self.measurement().last_chunk::<32>()?;
+                (image_id(rtmr1, rtmr2), &pcr2[..])
+            }
             (Platform::NitroTpm, [pcr4, ..]) => (image_id(self.drivers.as_ref()?, pcr4), &[][..]),
             _ => return None,
         };
-        Some([&id[..], &self.compose_hash().unwrap_or_default(), firmware].concat())
+        Some([&id[..], &self.compose_hash().unwrap_or_default(), suffix].concat())
     }
 }

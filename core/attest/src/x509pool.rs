@@ -12,7 +12,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, ParsedExtension, 
 
 use crate::{
     AttestError, TrustRoots,
-    gcp::endorsement::{self, ENDORSEMENT_BYTES_MAX, ENDORSEMENTS_MAX, Endorsement},
+    gcp::endorsement::{self, ENDORSEMENT_BYTES_MAX, ENDORSEMENTS_MAX, Endorsed, Endorsement},
     x509::{self, PoolFinding, PoolPart},
 };
 
@@ -67,10 +67,10 @@ impl X509Pool {
         Ok(self)
     }
 
-    /// Finds a valid endorsement of `mrtd`. Returns its expiry, and whether it ends at a software root.
-    pub(crate) fn endorsing(&self, mrtd: &[u8; 48], roots: &TrustRoots, now: UnixMillis) -> Option<(UnixMillis, bool)> {
+    /// Finds the valid endorsement of `mrtd` with the highest security version.
+    pub(crate) fn endorsing(&self, mrtd: &[u8; 48], roots: &TrustRoots, now: UnixMillis) -> Option<Endorsed> {
         let listing = self.endorsements.iter().filter_map(|bytes| Endorsement::parse(bytes).ok()).filter(|one| one.lists(mrtd));
-        listing.filter_map(|one| one.verify(roots, now).ok()).next()
+        listing.filter_map(|one| one.verify(roots, now).ok()).max_by_key(|endorsed| endorsed.svn)
     }
 
     /// Whether it holds nothing.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dstack_attest::{AttestError, GpuAttestation, GpuFacts, KeyProvider, TcbAcceptance, TcbFacts, TcbPolicy, VerifiedIdentity, gcp};
 use dstack_protocol::codec::sha256;
 use dstack_protocol::governance::Object;
-use dstack_protocol::policy::{AppPolicy, GpuRules};
+use dstack_protocol::policy::{AppPolicy, GcpRules, GpuRules};
 use dstack_protocol::release::{KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::state::State;
 use dstack_protocol::{AppId, Generation, Platform, Refusal, RefusalCode, RootTag, UnixMillis};
@@ -27,8 +27,8 @@ pub struct Facts {
     pub instance_id: Vec<u8>,
     /// In the canonical encoding of the platform.
     pub measurement: Vec<u8>,
-    /// Whether Google endorses the firmware of this guest on Google Cloud.
-    pub has_endorsed_firmware: bool,
+    /// The firmware's security version, if Google endorses the firmware of this guest on Google Cloud.
+    pub firmware_svn: Option<u32>,
     pub tcb: TcbFacts,
     /// Origin of the keys that the guest booted with.
     pub key_provider: KeyProvider,
@@ -47,7 +47,7 @@ impl From<&VerifiedIdentity> for Facts {
             compose_hash: identity.compose_hash(),
             instance_id: identity.instance_id().to_vec(),
             measurement: identity.measurement().to_vec(),
-            has_endorsed_firmware: identity.has_endorsed_firmware(),
+            firmware_svn: identity.firmware_svn(),
             tcb: identity.tcb().clone(),
             key_provider: KeyProvider::read(identity.key_provider()),
             has_booted: identity.has_booted(),
@@ -59,14 +59,14 @@ impl From<&VerifiedIdentity> for Facts {
 
 impl Facts {
     /// Hash of the OS image as policies list it: SHA-256 of the canonical measurement without the part that depends on the app. That part
-    /// is the compose hash on TDX and Google Cloud (bytes 192 to 223) and on NitroTPM (from byte 144 on), and HOST_DATA on SEV-SNP (from
+    /// is the compose hash on TDX and Google Cloud (bytes 192 to 223) and on NitroTPM (bytes 144 to 175), and HOST_DATA on SEV-SNP (from
     /// byte 48 on). A measurement of another size is hashed whole, so that it matches no list by accident.
     #[must_use]
     pub fn os_image(&self) -> [u8; 32] {
         let all = self.measurement.as_slice();
         let (head, tail) = match (self.platform, all.len()) {
             (Platform::Tdx, 224) | (Platform::GcpTdx, 288) => (all.get(..192), all.get(224..)),
-            (Platform::NitroTpm, 176) => (all.get(..144), None),
+            (Platform::NitroTpm, 176 | 224) => (all.get(..144), all.get(176..)),
             (Platform::SevSnp, 80) => (all.get(..48), None),
             _ => (Some(all), None),
         };
@@ -76,15 +76,53 @@ impl Facts {
     /// On Google Cloud, the id of the disk image that the firmware reports to have booted (ADR 0066).
     #[must_use]
     pub fn image_id(&self) -> Option<[u8; 32]> {
-        let ([_mrtd, _rtmr0, rtmr1, rtmr2, ..], _) = self.measurement.as_chunks() else { return None };
-        (self.platform == Platform::GcpTdx).then(|| gcp::image_id(rtmr1, rtmr2))
+        self.gcp_rtmrs().map(|[_, rtmr1, rtmr2]| gcp::image_id(rtmr1, rtmr2))
     }
 
-    /// Whether `policy` allows this guest's OS. Any firmware can report any image id, so that counts only if the firmware is endorsed.
+    /// On Google Cloud, the id of that disk image on this type of machine (ADR 0078).
+    #[must_use]
+    pub fn boot_id(&self) -> Option<[u8; 32]> {
+        self.gcp_rtmrs().map(|[rtmr0, rtmr1, rtmr2]| gcp::boot_id(rtmr0, rtmr1, rtmr2))
+    }
+
+    /// RTMR0 to RTMR2 of a guest on Google Cloud.
+    #[must_use]
+    pub fn gcp_rtmrs(&self) -> Option<&[[u8; 48]; 3]> {
+        let (_mrtd, rtmrs) = self.measurement.as_chunks().0.split_first()?;
+        rtmrs.first_chunk().filter(|_| self.platform == Platform::GcpTdx)
+    }
+
+    /// Whether `policy` allows this guest's OS. Any firmware can report any RTMRs, so an id counts only if the firmware is endorsed.
     #[must_use]
     pub fn runs_os_of(&self, policy: &AppPolicy) -> bool {
-        let names = [Some(self.os_image()), self.image_id().filter(|_| self.has_endorsed_firmware)];
-        policy.any_os_image || names.iter().flatten().any(|name| policy.os_images.contains(name))
+        let is_listed = policy.os_images.contains(&self.os_image()) || (self.firmware_svn.is_some() && self.has_id_in(policy));
+        (policy.any_os_image || is_listed) && self.check_gcp_boot(policy.tcb.gcp).is_ok()
+    }
+
+    fn has_id_in(&self, policy: &AppPolicy) -> bool {
+        [self.image_id(), self.boot_id()].iter().flatten().any(|id| policy.os_images.contains(id))
+    }
+
+    /// Checks what every guest on Google Cloud must meet, whether a list or an authority allows its OS.
+    ///
+    /// # Errors
+    /// [`RefusalCode::OsImageNotAllowed`].
+    pub fn check_gcp_boot(&self, rules: GcpRules) -> Result<(), Refusal> {
+        let Some([_, _, rtmr2]) = self.gcp_rtmrs() else { return Ok(()) };
+
+        // The variable `BootNext` can name a boot option that no register covers, and the stub passes that option's arguments to the
+        // kernel. A stub that leaves RTMR2 at zero reports them only to the vTPM, which the host runs.
+        if *rtmr2 == [0; 48] && !rules.accept_unmeasured_arguments {
+            let expected = "an OS with systemd-stub 257, or a policy with accept_unmeasured_arguments";
+            let got = "RTMR2 of zero, under which the host can replace the kernel's arguments";
+            return Err(Refusal::new(RefusalCode::OsImageNotAllowed, expected, got));
+        }
+        if self.firmware_svn.unwrap_or(0) < rules.min_firmware_svn {
+            let expected = format!("a firmware of security version {} or later", rules.min_firmware_svn);
+            let got = self.firmware_svn.map_or("one without a pinned endorsement".to_owned(), |svn| format!("version {svn}"));
+            return Err(Refusal::new(RefusalCode::OsImageNotAllowed, expected, got));
+        }
+        Ok(())
     }
 
     /// The MRTD of a guest on Google Cloud.
@@ -286,7 +324,8 @@ pub fn still_allowed(facts: &Facts, request: &ReleaseRequest, revoked: &BTreeSet
         return refuse(RefusalCode::PlatformRevoked, facts.platform.name().to_owned());
     }
     let measured = [Some(facts.measurement.clone()), facts.compose_hash.map(Vec::from), Some(facts.os_image().to_vec())];
-    for bytes in measured.into_iter().chain([facts.image_id().map(Vec::from), facts.firmware().map(Vec::from)]).flatten() {
+    let of_gcp = [facts.image_id().map(Vec::from), facts.boot_id().map(Vec::from), facts.firmware().map(Vec::from)];
+    for bytes in measured.into_iter().chain(of_gcp).flatten() {
         if revoked.contains(&Object::Measurement(bytes.clone())) {
             return refuse(RefusalCode::MeasurementRevoked, format!("measurement {}", hex::encode(bytes)));
         }
@@ -349,15 +388,19 @@ fn check_os_image(facts: &Facts, policy: &AppPolicy) -> Result<(), Refusal> {
         let got = format!("any OS image on {}; this guest's is {}", platforms.join(", "), hex::encode(facts.os_image()));
         return Err(Refusal::new(RefusalCode::OsImageUnlisted, "a policy with os_images", got));
     }
+    facts.check_gcp_boot(policy.tcb.gcp)?;
     if facts.runs_os_of(policy) {
         return Ok(());
     }
     let registers = hex::encode(facts.os_image());
     let got = match (facts.image_id(), facts.firmware()) {
-        (Some(id), Some(mrtd)) if policy.os_images.contains(&id) => {
-            format!("{registers}; the image id is listed, but no endorsement of MRTD {} is pinned yet", hex::encode(mrtd))
+        (_, Some(mrtd)) if facts.has_id_in(policy) => {
+            format!("{registers}; its id is listed, but no endorsement of MRTD {} is pinned yet", hex::encode(mrtd))
         }
         (Some(id), _) => format!("{registers} (image id {})", hex::encode(id)),
+        (None, _) if facts.platform == Platform::NitroTpm && facts.measurement.len() == 224 => {
+            format!("{registers}, whose firmware has loaded a UEFI driver from outside itself (PCR2)")
+        }
         (None, _) => registers,
     };
     Err(Refusal::new(RefusalCode::OsImageNotAllowed, listed(&policy.os_images), got))

@@ -65,8 +65,9 @@ impl Rate {
 /// version 3: as version 2, whose additions may be at their defaults then; the authority is asked
 /// version 4: as version 2, whose additions may be at their defaults then: ‖ ask_authority(1) ‖ count(1) ‖ { boot_only class(1) }*
 /// version 5: as version 4, whose additions may be at their defaults then: ‖ count(2) ‖ { gpu_policy_hash(32) }* ‖ gpus_min(1)
+/// version 6: as version 5, whose additions may be at their defaults then: ‖ min_firmware_svn(4) ‖ accept_unmeasured_arguments(1)
 /// ```
-/// A policy with GPU rules is version 5.
+/// A policy with rules for Google Cloud is version 6, and any other with GPU rules is version 5.
 /// Any other is version 4 exactly when it has boot-only classes, else version 3 exactly when the authority is asked, else version 2 exactly
 /// when one of its additions is not at its default, so that each policy has one encoding and those of older versions keep their hash. Lists
 /// ascend. `os_image` is SHA-256(MRTD ‖ RTMR0 ‖ RTMR1 ‖ RTMR2) on TDX and SHA-256(PCR0 ‖ PCR1 ‖ PCR2) on Nitro.
@@ -125,6 +126,17 @@ pub struct TcbRules {
     pub refused_advisories: Vec<String>,
     /// Whether SEV-SNP reports signed by a VLEK are accepted.
     pub accept_vlek: bool,
+    /// Requirements on the boot of a guest on Google Cloud.
+    pub gcp: GcpRules,
+}
+
+/// Requirements on the firmware and the boot stub of a guest on Google Cloud (ADR 0078).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct GcpRules {
+    /// Minimum security version in Google's endorsement of the firmware. With 0, only an image id or a boot id needs an endorsement.
+    pub min_firmware_svn: u32,
+    /// Whether a guest whose RTMR2 is zero is accepted, although its host can have replaced the kernel's arguments.
+    pub accept_unmeasured_arguments: bool,
 }
 
 impl TcbRules {
@@ -152,7 +164,7 @@ impl TcbRules {
         let count = r.count1("refused_advisories", POLICY_ADVISORIES_MAX)?;
         let refused_advisories = r.list("refused_advisories", count, 3, |r| text("advisory", r.lp("advisory", ADVISORY_BYTES_MAX)?))?;
         ascending("refused_advisories", refused_advisories.iter())?;
-        Ok(Self { grace_s, min_evaluation, refused_advisories, accept_vlek: r.flag("accept_vlek")? })
+        Ok(Self { grace_s, min_evaluation, refused_advisories, accept_vlek: r.flag("accept_vlek")?, gcp: GcpRules::default() })
     }
 }
 
@@ -254,6 +266,7 @@ impl Wire for AppPolicy {
 
     fn write(&self, w: &mut Writer) {
         let version = match (self.boot_only.is_empty(), self.ask_authority, self.tcb == TcbRules::default()) {
+            _ if self.tcb.gcp != GcpRules::default() => 6,
             _ if self.gpu != GpuRules::default() => 5,
             (false, _, _) => 4,
             (true, true, _) => 3,
@@ -296,12 +309,15 @@ impl Wire for AppPolicy {
         if version > 4 {
             w.count2(self.gpu.policy_hashes.len()).raw(self.gpu.policy_hashes.as_flattened()).u8(self.gpu.devices_min);
         }
+        if version > 5 {
+            w.u32(self.tcb.gcp.min_firmware_svn).u8(u8::from(self.tcb.gcp.accept_unmeasured_arguments));
+        }
     }
 
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         r.label("DKMS-V1-APPPOL")?;
         let version = match r.u8("version")? {
-            version @ 1..=5 => version,
+            version @ 1..=6 => version,
             got => return Err(DecodeError::Version { format: "DKMS-V1-APPPOL", got }),
         };
         let name = text("name", r.lp("name", 64)?)?;
@@ -348,8 +364,17 @@ impl Wire for AppPolicy {
         }
         if version > 4 {
             policy.gpu = GpuRules { policy_hashes: hashes("gpu_policy_hashes", r)?, devices_min: r.u8("gpus")? };
-            if policy.gpu.policy_hashes.is_empty() {
+            if policy.gpu.policy_hashes.is_empty() && (version == 5 || policy.gpu.devices_min > 0) {
                 return Err(DecodeError::Field { field: "gpu_policy_hashes", reason: "at least one where GPUs are required" });
+            }
+        }
+        if version > 5 {
+            policy.tcb.gcp = GcpRules {
+                min_firmware_svn: r.u32("min_firmware_svn")?,
+                accept_unmeasured_arguments: r.flag("accept_unmeasured_arguments")?,
+            };
+            if policy.tcb.gcp == GcpRules::default() {
+                return Err(DecodeError::Field { field: "version", reason: "at most 5 without rules for Google Cloud" });
             }
         }
         if version == 2 && policy.tcb == TcbRules::default() {

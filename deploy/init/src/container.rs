@@ -112,9 +112,11 @@ fn change_root(service: &Service) -> anyhow::Result<()> {
     mounts.sort_by_key(|(target, _)| *target);
     for (target, kind) in mounts {
         let target = inside(target);
+        require_no_link(&target)?;
         make_mount_point(&target, matches!(kind, Mount::Bind(bind) if !Path::new(&bind.source).is_dir()))?;
         match kind {
             Mount::Bind(bind) => {
+                require_no_link(&bind.source)?;
                 mount_bind(&bind.source, &target)?;
                 if bind.is_read_only {
                     mount_remount(&target, MountFlags::BIND | MountFlags::RDONLY, "")?;
@@ -130,6 +132,15 @@ fn change_root(service: &Service) -> anyhow::Result<()> {
     std::env::set_current_dir(root)?;
     mount_move(".", "/")?;
     Ok(rustix::process::chroot(".")?)
+}
+
+/// The builder has resolved every link, so one that is on `path` now was made by a service before its restart. The mounts are made outside
+/// the service's root, where such a link would lead to the files of the agent or of another service.
+fn require_no_link(path: &str) -> anyhow::Result<()> {
+    match Path::new(path).ancestors().find(|part| part.is_symlink()) {
+        Some(link) => Err(anyhow!("expected a folder or file at {}, got a symbolic link; restart the enclave", link.display())),
+        None => Ok(()),
+    }
 }
 
 fn make_mount_point(target: &str, is_file: bool) -> std::io::Result<()> {
@@ -177,4 +188,21 @@ fn execute(service: &Service, command: &[String]) -> anyhow::Result<()> {
     let (program, arguments) = command.split_first().context("no command")?;
     let error = Command::new(program).args(arguments).envs(&service.environment).current_dir(&service.working_dir).exec();
     Err(error).with_context(|| format!("cannot run {program}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_link_anywhere_on_the_path_of_a_mount_is_refused() {
+        let scratch = tempfile::tempdir().unwrap();
+        let root = scratch.path().canonicalize().unwrap();
+        fs::create_dir_all(root.join("data/inner")).unwrap();
+        symlink("/", root.join("data/replaced")).unwrap();
+        symlink("/nowhere", root.join("data/dangling")).unwrap();
+        let is_accepted = |path: &str| require_no_link(root.join(path).to_str().unwrap()).is_ok();
+        assert_eq!(["data/inner", "data/new/point"].map(is_accepted), [true; 2]);
+        assert_eq!(["data/replaced", "data/replaced/etc", "data/dangling/point"].map(is_accepted), [false; 3]);
+    }
 }

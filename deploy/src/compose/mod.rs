@@ -66,6 +66,7 @@ impl<'t> Compose<'t> {
                 return Err(self.refuse(&["services", name, key], "is no key of the compose specification", "check its spelling"));
             }
             self.locked_image(name)?;
+            self.require_locked_volumes(name)?;
         }
         self.require_order()?;
         let mut document = self.document.take();
@@ -159,6 +160,23 @@ impl<'t> Compose<'t> {
     fn image(&self, service: &str) -> Result<Reference, DeployError> {
         let image = self.member(service, "image").and_then(Value::as_str).and_then(Reference::parse);
         image.ok_or_else(|| self.refuse(&["services", service, "image"], "is missing, or no name of an image", "write NAME:TAG"))
+    }
+
+    /// A volume of the type `image` brings files as a service's image does, so it needs a digest too. A variable could become that type.
+    fn require_locked_volumes(&self, service: &str) -> Result<(), DeployError> {
+        for volume in entries(self.member(service, "volumes")) {
+            let text = |key: &str| volume.get(key).and_then(Value::as_str).unwrap_or_default();
+            let may_be_image = text("type") == "image" || text("type").contains('$');
+            if may_be_image && Reference::parse(text("source")).is_none_or(|image| image.digest.is_none()) {
+                let why = format!("{:?} may be an image, and has no digest", text("source"));
+                return Err(self.refuse(
+                    &["services", service, "volumes"],
+                    why,
+                    "write NAME@sha256:DIGEST, and the type without a variable",
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Checks that some order of the services satisfies `depends_on`.
@@ -276,6 +294,9 @@ mod tests {
             ("  a:\n    image: IMAGE\n    command: echo $HOME\n", "line 4: services.a.command: uses the variable HOME, which is not set"),
             ("  a: {image: IMAGE, depends_on: [b]}\n", "line 2: services.a.depends_on: there is no service \"b\""),
             ("  a: {image: IMAGE, depends_on: [b]}\n  b: {image: IMAGE, depends_on: {a: {}}}\n", "a cycle blocks a, b"),
+            ("  a: {image: IMAGE, volumes: [{type: image, source: 'b:1', target: /b}]}\n", "volumes: \"b:1\" may be an image"),
+            ("  a: {image: IMAGE, volumes: [{type: '${T:-image}', source: b, target: /b}]}\n", "volumes: \"b\" may be an image"),
+            ("  a: {image: IMAGE, volumes: [{type: image, source: IMAGE, target: /b}], depends_on: [b]}\n", "there is no service"),
             ("  a: [\n", "not YAML"),
             ("", "no services in it"),
         ] {

@@ -30,11 +30,16 @@ impl<'a> Program<'a> {
 
     /// The content of a section, without its padding.
     pub(super) fn section(&self, name: &str) -> Option<&'a [u8]> {
-        let section = self
-            .sections
-            .iter()
-            .find(|section| section.split(|byte| *byte == 0).next().and_then(|all| all.get(..all.len().min(8))) == Some(name.as_bytes()))?;
+        let section = self.header(name)?;
         self.bytes.get(extent(section)?)?.get(..number::<4>(section, 8)?)
+    }
+
+    pub(super) fn has_section(&self, name: &str) -> bool {
+        self.header(name).is_some()
+    }
+
+    fn header(&self, name: &str) -> Option<&'a [u8; SECTION_BYTES]> {
+        self.sections.iter().find(|header| header.iter().copied().take(8).take_while(|byte| *byte != 0).eq(name.bytes()))
     }
 
     /// This program with further sections of read-only data. `None` unless it ends with its last section and has room for their headers.

@@ -5,9 +5,11 @@
 
 pub(crate) mod authenticode;
 pub(crate) mod disk;
+mod firmware;
 mod os;
 pub(crate) mod registers;
 pub(crate) mod terraform;
+mod uki;
 
 use std::collections::BTreeSet;
 
@@ -15,6 +17,7 @@ use serde::Serialize;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
+pub use firmware::Firmware;
 pub use os::GuestOs;
 
 use crate::compose::{Compose, Port, entries};
@@ -43,13 +46,17 @@ pub(crate) struct Machine<'a> {
     pub(crate) sealed_env: Option<&'a [u8]>,
     pub(crate) placement: &'a Placement,
     pub(crate) os: &'a GuestOs,
+    pub(crate) firmware: Option<&'a Firmware>,
 }
 
 /// The member `gcp` of `identity.json`, in hex.
 #[derive(Debug, Clone, Serialize)]
 pub struct Identity {
-    /// What a policy lists as OS image.
+    /// The name of the OS on any machine.
     pub image_id: String,
+    /// Its names on this type of machine, by the values of `rtmr0`. There are none without the firmware.
+    pub boot_ids: Vec<String>,
+    pub rtmr0: Vec<String>,
     pub rtmr1: String,
     pub rtmr2: String,
     /// dstack's own name of the OS. Only the host's TPM attests it.
@@ -120,8 +127,17 @@ pub(crate) fn build(
         OutputFile::new("gcp/down.sh", script(include_str!("templates/down.sh"), &values)),
         resources(machine, [os_id, short(&shared_sha256)], ports),
     ];
-    let (image_id, rtmr1) = (hex::encode(os.image_id()), hex::encode(os.rtmr1()));
-    Ok((Identity { image_id, rtmr1, rtmr2: "00".repeat(48), os_image_hash: os.os_image_hash.clone() }, files))
+    let rtmr0 = machine.firmware.map(|firmware| firmware.rtmr0s(&placement.machine_type)).transpose()?.unwrap_or_default();
+    let boot_ids = BTreeSet::from_iter(rtmr0.iter().map(|rtmr0| dstack_attest::gcp::boot_id(rtmr0, &os.rtmr1(), &os.rtmr2)));
+    let identity = Identity {
+        image_id: hex::encode(os.image_id()),
+        boot_ids: boot_ids.iter().map(hex::encode).collect(),
+        rtmr0: rtmr0.iter().map(hex::encode).collect(),
+        rtmr1: hex::encode(os.rtmr1()),
+        rtmr2: hex::encode(os.rtmr2),
+        os_image_hash: os.os_image_hash.clone(),
+    };
+    Ok((identity, files))
 }
 
 /// The part of a hash that is in the names of resources.
@@ -167,6 +183,18 @@ fn shared_disk(machine: &Machine<'_>) -> Result<Vec<u8>, DeployError> {
         [("app-compose.json", machine.app_compose), (".sys-config.json", config.as_bytes()), (".instance_info", instance.as_bytes())];
     let files = Vec::from_iter(files.into_iter().chain(machine.sealed_env.map(|sealed| (".sealed-env", sealed))));
     disk::fat(*b"DSTACKSHR  ", &files).map_err(|error| DeployError::input("the shared disk", error, "make the compose file smaller"))
+}
+
+/// A file of the vectors, or `None` where there are none.
+#[cfg(test)]
+fn vector(path: &str) -> Option<Vec<u8>> {
+    let beside = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/vectors");
+    let bytes = std::fs::read(std::env::var_os("DSTACK_VECTORS").map_or(beside, Into::into).join(path)).ok();
+    if bytes.is_none() {
+        assert!(std::env::var_os("CI").is_none(), "the vectors have to be there in CI: set DSTACK_VECTORS");
+        println!("skipped: no vectors");
+    }
+    bytes
 }
 
 #[cfg(test)]

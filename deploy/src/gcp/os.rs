@@ -1,4 +1,4 @@
-//! dstack's guest OS for Google Cloud, and the RTMR1 that booting it gives.
+//! dstack's guest OS for Google Cloud, and the RTMR1 and RTMR2 that booting it gives.
 //!
 //! The firmware measures the partition table, the unified kernel image (UKI), and the kernel that the UKI's stub loads.
 //! Source: dstack/util-and-deploy.md §11; the log of the vector `ccel-gcp`; ADR 0066.
@@ -16,7 +16,9 @@ use sha2::{Digest as _, Sha256, Sha384};
 use super::authenticode::Program;
 use super::disk::{self, BOOT_PROGRAM as UKI, TABLE_BYTES_MAX, Table};
 use super::registers::rtmr1;
+use super::uki;
 use crate::DeployError;
+use crate::image::Hashed;
 
 const DISK: &str = "disk.raw";
 /// The UKI's digest in a package of 0.5, and the list and measurement in later ones.
@@ -26,14 +28,16 @@ const MEASUREMENT: &str = "measurement.gcp.cbor";
 const SMALL_BYTES_MAX: u64 = 8 * 1024;
 const SYSTEM_PARTITION_END_MAX: usize = 2 << 30;
 const UNPACKED_BYTES_MAX: u64 = 64 << 30;
-/// The versions of systemd-stub that have the firmware load, and so measure, the kernel.
-const STUBS: std::ops::RangeInclusive<u32> = 252..=257;
 
 /// A measured package.
 #[derive(Debug, Clone)]
 pub struct GuestOs {
     /// SHA-384 of the partition table, of the UKI, and of the kernel within.
     pub digests: [Vec<u8>; 3],
+    /// Zero if the stub reports only to the TPM.
+    pub rtmr2: [u8; 48],
+    /// Whether the kernel keeps the code of the host's ACPI tables out of private memory.
+    pub has_aml_sandbox: bool,
     /// dstack's own name of the image.
     pub(super) os_image_hash: String,
     /// The member `gcp_measurement` of the guest's VmConfig, if the package has one.
@@ -59,14 +63,19 @@ impl GuestOs {
         rtmr1(&self.digests)
     }
 
-    /// The name by which a policy allows it. RTMR2 stays zero, because the kernel reports to the TPM instead.
+    /// The name by which a policy allows it.
     #[must_use]
     pub fn image_id(&self) -> [u8; 32] {
-        dstack_attest::gcp::image_id(&self.rtmr1(), &[0; 48])
+        dstack_attest::gcp::image_id(&self.rtmr1(), &self.rtmr2)
+    }
+
+    /// Whether RTMR2 would show that the host has replaced the kernel's arguments.
+    pub(crate) fn measures_arguments(&self) -> bool {
+        self.rtmr2 != [0; 48]
     }
 
     fn of(package: File) -> io::Result<Self> {
-        let mut package = Hashed(package, Sha256::new());
+        let mut package = Hashed::new(package);
         let mut archive = tar::Archive::new(flate2::bufread::MultiGzDecoder::new(BufReader::new(&mut package)).take(UNPACKED_BYTES_MAX));
         let (mut disk, mut small) = (None, BTreeMap::new());
         for entry in archive.entries()? {
@@ -87,9 +96,20 @@ impl GuestOs {
         io::copy(&mut archive.into_inner(), &mut io::sink())?;
         let ((table, uki), disk_path) =
             disk.ok_or_else(|| io::Error::other(format!("has no {DISK}, so it is not the package with a UKI")))?;
-        let (uki_sha256, digests) = measure(&table, &uki)?;
+        let malformed = || io::Error::other(format!("{UKI} is no unified kernel image"));
+        let uki = Program::parse(&uki).ok_or_else(malformed)?;
+        let kernel = uki.section(".linux").ok_or_else(malformed)?;
+        let (uki_sha256, digests) = measure(&table, &uki, kernel).ok_or_else(malformed)?;
         let (os_image_hash, measurement) = own_record(&small, &uki_sha256)?;
-        Ok(Self { digests, os_image_hash, measurement, package_sha256: hex::encode(package.1.finalize()), disk_path })
+        Ok(Self {
+            digests,
+            rtmr2: uki::rtmr2(&uki)?,
+            has_aml_sandbox: uki::has_aml_sandbox(kernel),
+            os_image_hash,
+            measurement,
+            package_sha256: hex::encode(package.digest().0),
+            disk_path,
+        })
     }
 }
 
@@ -107,21 +127,9 @@ fn boot_files(mut disk: impl Read) -> io::Result<(Vec<u8>, Vec<u8>)> {
 }
 
 /// The UKI's SHA-256, and [`GuestOs::digests`].
-fn measure(table: &[u8], uki: &[u8]) -> io::Result<(Vec<u8>, [Vec<u8>; 3])> {
-    let malformed = || io::Error::other(format!("{UKI} is no unified kernel image"));
-    let uki = Program::parse(uki).ok_or_else(malformed)?;
-    let kernel = uki.section(".linux").and_then(Program::parse).ok_or_else(malformed)?;
-    let magic = String::from_utf8_lossy(uki.section(".sdmagic").unwrap_or_default());
-    let version = magic.split_once("systemd-stub ").and_then(|(_, version)| version.get(..3)?.parse().ok());
-    if !version.is_some_and(|version| STUBS.contains(&version)) {
-        return Err(io::Error::other(format!(
-            "its stub is not systemd-stub {} to {}, so its RTMR1 is unknown",
-            STUBS.start(),
-            STUBS.end()
-        )));
-    }
-    let digests = || Some((uki.digest::<Sha256>()?, [Sha384::digest(table).to_vec(), uki.digest::<Sha384>()?, kernel.digest::<Sha384>()?]));
-    digests().ok_or_else(malformed)
+fn measure(table: &[u8], uki: &Program<'_>, kernel: &[u8]) -> Option<(Vec<u8>, [Vec<u8>; 3])> {
+    let digests = [Sha384::digest(table).to_vec(), uki.digest::<Sha384>()?, Program::parse(kernel)?.digest::<Sha384>()?];
+    Some((uki.digest::<Sha256>()?, digests))
 }
 
 /// dstack's hash of the image and its measurement document, if the package's record is of this UKI.
@@ -140,17 +148,6 @@ fn own_record(files: &BTreeMap<String, Vec<u8>>, uki_sha256: &[u8]) -> io::Resul
     }
 }
 
-/// A file that is hashed as it is read.
-struct Hashed(File, Sha256);
-
-impl Read for Hashed {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.0.read(buffer)?;
-        self.1.update(buffer.get(..count).unwrap_or_default());
-        Ok(count)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use dstack_attest::eventlog::ccel;
@@ -159,11 +156,7 @@ mod tests {
 
     #[test]
     fn the_log_of_a_real_machine_has_the_events_that_are_predicted() {
-        let beside = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/vectors");
-        let Ok(log) = std::fs::read(std::env::var_os("DSTACK_VECTORS").map_or(beside, Into::into).join("ccel/ccel-gcp/ccel.bin")) else {
-            assert!(std::env::var_os("CI").is_none(), "the vectors have to be there in CI: set DSTACK_VECTORS");
-            return println!("skipped: no vectors");
-        };
+        let Some(log) = super::super::vector("ccel/ccel-gcp/ccel.bin") else { return };
         let events: Vec<_> = ccel::events(&log).unwrap().into_iter().filter(|event| event.imr == 1).collect();
         let registers = ccel::replay(&log).unwrap().registers;
         assert_eq!((rtmr1(&[2, 3, 4].map(|at| events[at].digest.clone())), [0; 48]), (registers[1], registers[2]));

@@ -11,23 +11,36 @@ use crate::OutputFile;
 /// The type of a resource, and its arguments. Its `name` is also its name in Terraform.
 pub(crate) type Resource = (&'static str, Value);
 
+const FIREWALL: &str = "google_compute_firewall";
+
 pub(crate) fn file(project: &str, resources: Vec<Resource>) -> OutputFile {
     let mut by_type = BTreeMap::<_, Map<_, _>>::new();
     for (kind, arguments) in resources {
-        by_type.entry(kind).or_default().insert(arguments.get("name").and_then(Value::as_str).unwrap_or_default().to_owned(), arguments);
+        let text = |key: &str| arguments.get(key).and_then(Value::as_str);
+        let name = text("name").unwrap_or_default();
+        // Each project has a firewall rule of the same name, to which no other resource refers.
+        let label = match text("project") {
+            Some(own) if kind == FIREWALL && own != project => format!("{name}-{own}"),
+            _ => name.to_owned(),
+        };
+        by_type.entry(kind).or_default().insert(label, arguments);
     }
     let providers = json!({"google": {"source": "hashicorp/google", "version": ">= 6.0"}});
     let all = json!({"terraform": {"required_providers": providers}, "provider": {"google": {"project": project}}, "resource": by_type});
     OutputFile::new("main.tf.json", format!("{all:#}\n"))
 }
 
+pub(crate) fn in_project((kind, mut arguments): Resource, project: &str) -> Resource {
+    if let Some(members) = arguments.as_object_mut() {
+        members.insert("project".to_owned(), json!(project));
+    }
+    (kind, arguments)
+}
+
 /// Opens TCP ports of the machines with `tag` to everybody.
 pub(crate) fn firewall(name: &str, tag: &str, ports: impl IntoIterator<Item = u16>) -> Resource {
     let allow = json!({"protocol": "tcp", "ports": Vec::from_iter(ports.into_iter().map(|port| port.to_string()))});
-    (
-        "google_compute_firewall",
-        json!({"name": name, "network": "default", "source_ranges": ["0.0.0.0/0"], "target_tags": [tag], "allow": allow}),
-    )
+    (FIREWALL, json!({"name": name, "network": "default", "source_ranges": ["0.0.0.0/0"], "target_tags": [tag], "allow": allow}))
 }
 
 pub(crate) fn data_disk(name: &str, zone: &str, size_gb: u32, image: Option<&str>) -> Resource {

@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use tar::EntryType;
 
+use super::{Digest, Hashed};
 use crate::tree::{Content, Inode, Tree, ancestors, join, split};
 
 /// Limit of all layers of an image together, after decompression. A ramdisk has no larger file.
@@ -31,14 +32,15 @@ impl Unpacker {
         Self { tree: Tree::default(), bytes_left: bytes_max, entries_left: ENTRIES_MAX }
     }
 
-    /// Applies a tar archive, which may be compressed by gzip or zstd. The error is a sentence about the layer.
-    pub(crate) fn apply(&mut self, layer: &[u8]) -> Result<(), String> {
+    /// Applies a tar archive, which may be compressed by gzip or zstd, and returns the digest of the plain archive. The error is a
+    /// sentence about the layer.
+    pub(crate) fn apply(&mut self, layer: &[u8]) -> Result<Digest, String> {
         let plain: Box<dyn Read + '_> = match layer {
             [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(layer)),
             [0x28, 0xb5, 0x2f, 0xfd, ..] => Box::new(Zstd { frame: None, rest: layer }),
             _ => Box::new(layer),
         };
-        let (budget, mut archive) = (self.bytes_left, tar::Archive::new(plain.take(self.bytes_left)));
+        let (budget, mut archive) = (self.bytes_left, tar::Archive::new(Hashed::new(plain).take(self.bytes_left)));
         let applied = self.apply_entries(&mut archive);
         let mut rest = archive.into_inner();
         // The checksum of the compression comes after the end of the archive.
@@ -48,6 +50,7 @@ impl Unpacker {
         if self.bytes_left == 0 {
             return Err(format!("unpacks to more than the {budget} bytes that are left of the limit"));
         }
+        let applied = applied.map(|()| rest.into_inner().digest());
         applied.map_err(|error| if error.kind() == io::ErrorKind::UnexpectedEof { "is truncated".to_owned() } else { error.to_string() })
     }
 
@@ -200,7 +203,7 @@ mod tests {
 
     fn paths(layers: &[Vec<u8>]) -> Result<String, String> {
         let mut unpacker = Unpacker::new(1 << 16);
-        layers.iter().try_for_each(|layer| unpacker.apply(layer))?;
+        layers.iter().try_for_each(|layer| unpacker.apply(layer).map(drop))?;
         Ok(unpacker.finish()?.below(b"").map(|(path, _)| path.escape_ascii().to_string()).collect::<Vec<_>>().join(" "))
     }
 

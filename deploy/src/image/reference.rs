@@ -3,6 +3,7 @@
 //! Source: the grammar of references in the distribution project.
 
 use std::fmt;
+use std::io::{self, Read};
 
 use sha2::{Digest as _, Sha256};
 
@@ -21,6 +22,27 @@ impl Digest {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let digest = Self(hex::decode(text.strip_prefix("sha256:")?).ok()?.try_into().ok()?);
         (digest.to_string() == text).then_some(digest)
+    }
+}
+
+/// A reader that hashes what is read.
+pub(crate) struct Hashed<R>(R, Sha256);
+
+impl<R> Hashed<R> {
+    pub(crate) fn new(reader: R) -> Self {
+        Self(reader, Sha256::new())
+    }
+
+    pub(crate) fn digest(self) -> Digest {
+        Digest(self.1.finalize().into())
+    }
+}
+
+impl<R: Read> Read for Hashed<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.0.read(buffer)?;
+        self.1.update(buffer.get(..count).unwrap_or_default());
+        Ok(count)
     }
 }
 

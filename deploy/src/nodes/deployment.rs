@@ -119,7 +119,7 @@ impl Default for Aws {
     }
 }
 
-/// One machine. On a cloud it has a zone, and on a host of one's own the three values after that.
+/// One machine. On a cloud it has a zone, and on a host of one's own the last three values.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Node {
@@ -129,6 +129,10 @@ pub struct Node {
     pub(super) hosts: Vec<String>,
     #[serde(default)]
     pub(super) zone: String,
+    /// On Google Cloud, its own project in place of `gcp.project`.
+    project: Option<String>,
+    /// On AWS, the profile by which `aws` reaches its account.
+    pub(super) profile: Option<String>,
     pub(super) address: Option<String>,
     pub(super) platform_identity: Option<String>,
     pub(super) mrtd: Option<String>,
@@ -158,6 +162,10 @@ impl Deployment {
 
     pub(super) fn cloud_of(&self, node: &Node) -> Cloud {
         node.cloud.or(self.to).unwrap_or(Cloud::Gcp)
+    }
+
+    pub(super) fn project_of<'a>(&'a self, node: &'a Node) -> &'a str {
+        node.project.as_deref().unwrap_or(&self.gcp.project)
     }
 
     pub(super) fn nodes_on(&self, cloud: Cloud) -> impl DoubleEndedIterator<Item = &Node> {
@@ -205,9 +213,13 @@ impl Deployment {
         let (own, cloud) = ([&node.address, &node.platform_identity, &node.mrtd], self.cloud_of(node));
         let why = "has an address, platform_identity or mrtd, which the cloud decides";
         require(cloud == Cloud::Tdx || own == [&None; 3], why, "give it only a zone; further names go into hosts")?;
+        require(cloud == Cloud::Gcp || node.project.is_none(), "has a project, but does not run on Google Cloud", "leave it out")?;
+        let is_profile = |profile: &str| cloud == Cloud::Aws && is_name(profile, 64);
+        let fix = "give one only on AWS, of lower-case letters, digits and hyphens";
+        require(node.profile.as_deref().is_none_or(is_profile), "has an unusable profile", fix)?;
         match cloud {
             Cloud::Gcp => {
-                let Gcp { project, machine_type } = self.gcp.clone();
+                let (project, machine_type) = (self.project_of(node).to_owned(), self.gcp.machine_type.clone());
                 require(!project.is_empty(), "runs on Google Cloud, but there is no gcp.project", "give its id, such as my-project-123")?;
                 Placement { project, zone: node.zone.clone(), machine_type, data_gb: self.data_gb }.check()
             }
@@ -254,7 +266,25 @@ impl Deployment {
             (self.dangerous_use_acpi, "dangerous_use_acpi lets the host of a TD read its share"),
             (!self.software_roots.is_empty(), "the nodes trust software roots, so no hardware stands behind their evidence"),
         ];
-        shared.chain(rules.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned())).collect()
+        shared
+            .chain(self.shared_account(threshold))
+            .chain(rules.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned()))
+            .collect()
+    }
+
+    /// A warning if the administrator of one project or account can stop, delete or rebuild `threshold` nodes.
+    fn shared_account(&self, threshold: usize) -> Option<String> {
+        let projects = self.nodes_on(Cloud::Gcp).map(|node| ("project", self.project_of(node)));
+        let profiles = self.nodes_on(Cloud::Aws).map(|node| ("profile", node.profile.as_deref().unwrap_or("default")));
+        let mut counts = BTreeMap::<_, usize>::new();
+        for account in projects.chain(profiles) {
+            *counts.entry(account).or_default() += 1;
+        }
+        let ((key, name), count) = counts.into_iter().find(|(_, count)| *count >= threshold)?;
+        Some(format!(
+            "{count} nodes share the {key} {name}, and {threshold} hold the roots: its administrator can destroy them, and supplies their \
+             disks and network; give each node its own `{key}`"
+        ))
     }
 
     /// The `node.toml` of an image. `software_roots` are paths in it.
@@ -344,6 +374,9 @@ node = [
             ("us-east-1a", "us-east-1", "node b: AWS has no zone"),
             ("gcp.", "aws.instance_type = \"m6i.$x\"\ngcp.", "node b: AWS has no type"),
             ("\"a\",", "\"a\", address = \"a:1\",", "node a: has an address"),
+            ("\"a\",", "\"a\", project = \"p; reboot\",", "project: Google Cloud does not accept"),
+            ("\"b\",", "\"b\", project = \"my-other\",", "node b: has a project"),
+            ("\"b\",", "\"b\", profile = \"$x\",", "node b: has an unusable profile"),
             ("c.example:7001", "c.example", "node c: has no address"),
             ("MRTD", "00", "node c: has no mrtd"),
             ("gcp.", "time_servers = [\"a\\nserver b\"]\ngcp.", "time_servers: got"),
@@ -354,6 +387,15 @@ node = [
             assert!(error.starts_with(sentence), "{error}");
         }
         assert_eq!(Deployment::parse(GOOD, None).unwrap_err().to_string(), "node a: has no cloud");
+    }
+
+    #[test]
+    fn a_threshold_of_nodes_in_one_project_is_warned_of() {
+        let warns = |second: &str| {
+            let text = GOOD.replace(r#"cloud = "aws", zone = "us-east-1a""#, &format!(r#"zone = "us-east5-b"{second}"#));
+            parse(&text).unwrap().warnings().iter().any(|warning| warning.starts_with("2 nodes share the project my-project"))
+        };
+        assert_eq!(["", r#", project = "my-project""#, r#", project = "my-other""#].map(warns), [true, true, false]);
     }
 
     #[test]

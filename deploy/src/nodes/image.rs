@@ -150,6 +150,9 @@ pub(super) fn build(deployment: &Deployment, cloud: Cloud, parts: &Parts, softwa
     let disk = disk::boot_disk(&program).map_err(|error| DeployError::input("the boot disk", error, FIX))?;
     let table = Table::parse(&disk).map(|table| table.event()).unwrap_or_default();
 
+    let sha256 = |program: &[u8]| Program::parse(program).and_then(|program| program.digest::<Sha256>()).ok_or_else(|| malformed(LOADER));
+    let vtpm_pcr2 = registers::vtpm_pcr2(&[Sha256::digest(&table).to_vec(), sha256(&program)?, sha256(parts.file(KERNEL))?]);
+
     let [table, arguments, ramdisk] = [table, arguments, ramdisk].map(|event| Sha384::digest(event).to_vec());
     let loaded = [table, digest(&program, LOADER)?, kernel];
     let [first, second] = match cloud {
@@ -163,6 +166,7 @@ pub(super) fn build(deployment: &Deployment, cloud: Cloud, parts: &Parts, softwa
         disk_sha256: hex::encode(Sha256::digest(&disk)),
         digests: [table, program, kernel, arguments, ramdisk].map(hex::encode),
         registers: [first, second].map(hex::encode),
+        vtpm_pcr2: (cloud == Cloud::Gcp).then(|| hex::encode(vtpm_pcr2)),
     };
     Ok(Image { disk, config, id: image_id(&first, &second), measured })
 }

@@ -55,6 +55,8 @@ pub struct Measured {
     pub digests: [String; 5],
     /// RTMR1 and RTMR2, or on AWS PCR2 and PCR4.
     pub registers: [String; 2],
+    /// On Google Cloud, PCR2 of the vTPM's SHA-256 bank.
+    pub vtpm_pcr2: Option<String>,
 }
 
 /// The result of [`build`].
@@ -82,13 +84,14 @@ pub fn build(deployment: &Deployment, parts: &Parts, software_roots: &[Vec<u8>])
     }
     let expected = |node: &Node| {
         let (cloud, id) = (deployment.cloud_of(node), ids.get(&deployment.cloud_of(node)).cloned().unwrap_or_default());
-        let project = if cloud == Cloud::Gcp { deployment.gcp.project.as_str() } else { "-" };
+        let project = if cloud == Cloud::Gcp { deployment.project_of(node) } else { "-" };
+        let suffix = node.mrtd.as_deref().or_else(|| images.get(&cloud)?.vtpm_pcr2.as_deref()).unwrap_or_default();
         Expected {
             name: node.name.clone(),
             cloud,
             place: format!("{}/{cloud}/{project}/{}", deployment.name, node.zone),
             // The image measures no compose hash.
-            measurement: format!("{id}{}{}", "00".repeat(32), node.mrtd.as_deref().unwrap_or_default().to_ascii_lowercase()),
+            measurement: format!("{id}{}{}", "00".repeat(32), suffix.to_ascii_lowercase()),
             hosts: node.hosts.clone(),
             machine: node.address.as_ref().zip(node.platform_identity.as_ref()).map(|(address, identity)| format!("{address} {identity}")),
         }

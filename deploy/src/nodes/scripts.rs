@@ -29,11 +29,16 @@ pub(super) fn files(deployment: &Deployment, images: &BTreeMap<Cloud, Measured>)
     ] {
         files.push(OutputFile::new(path, fill(template, &[&common[..], &[("EACH", each), ("NAMES", &names)]].concat())));
     }
+    let projects = deployment.nodes_on(Cloud::Gcp).map(|node| format!("{}) project={} ;;\n", node.name, deployment.project_of(node)));
+    let profile = |node: &Node| Some(format!("{}) export AWS_PROFILE={} ;;\n", node.name, node.profile.as_ref()?));
+    let (projects, profiles) = (String::from_iter(projects), String::from_iter(deployment.nodes_on(Cloud::Aws).filter_map(profile)));
     for (cloud, image) in images {
         let values = [
             ("BUILD", short(&image.disk_sha256)),
             ("DISK_SHA256", &image.disk_sha256),
             ("PROJECT", &deployment.gcp.project),
+            ("PROJECTS", &projects),
+            ("PROFILES", &profiles),
             ("MACHINE_TYPE", &deployment.gcp.machine_type),
             ("INSTANCE_TYPE", &deployment.aws.instance_type),
         ];
@@ -56,11 +61,11 @@ pub(super) fn files(deployment: &Deployment, images: &BTreeMap<Cloud, Measured>)
 /// What `gcp/node.sh up` makes. A seat belongs to an instance, so Terraform must never replace one, or undo what the scripts change.
 fn resources(deployment: &Deployment, build: &str) -> OutputFile {
     let (name, mut all) = (&deployment.name, Vec::new());
-    all.push(terraform::firewall(&format!("{name}-nodes"), name, [7001, 8000]));
-    for Node { name: node, zone, .. } in deployment.nodes_on(Cloud::Gcp) {
+    for machine @ Node { name: node, zone, .. } in deployment.nodes_on(Cloud::Gcp) {
         let region = zone.rsplit_once('-').map(|(region, _)| region);
-        all.push(("google_compute_address", json!({"name": node, "region": region})));
-        all.push(terraform::data_disk(&format!("{node}-data"), zone, deployment.data_gb, None));
+        let mut own = vec![terraform::firewall(&format!("{name}-nodes"), name, [7001, 8000])];
+        own.push(("google_compute_address", json!({"name": node, "region": region})));
+        own.push(terraform::data_disk(&format!("{node}-data"), zone, deployment.data_gb, None));
         let mut instance = terraform::instance(node, zone, &deployment.gcp.machine_type, name, &format!("{name}-{build}"));
         let address = format!("${{google_compute_address.{node}.address}}");
         instance.extend([
@@ -68,7 +73,9 @@ fn resources(deployment: &Deployment, build: &str) -> OutputFile {
             ("network_interface".to_owned(), json!({"network": "default", "nic_type": "GVNIC", "access_config": {"nat_ip": address}})),
             ("lifecycle".to_owned(), json!({"prevent_destroy": true, "ignore_changes": "all"})),
         ]);
-        all.push(("google_compute_instance", instance.into()));
+        own.push(("google_compute_instance", instance.into()));
+        all.extend(own.into_iter().map(|resource| terraform::in_project(resource, deployment.project_of(machine))));
     }
-    terraform::file(&deployment.gcp.project, all)
+    let first_project = deployment.nodes_on(Cloud::Gcp).next().map(|node| deployment.project_of(node));
+    terraform::file(first_project.unwrap_or_default(), all)
 }

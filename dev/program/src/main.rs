@@ -41,7 +41,7 @@ enum Command {
         /// Directory that `init` made.
         #[arg(long)]
         dir: PathBuf,
-        /// NAME=SOCKET[,platform=tdx|gcp-tdx|nitro][,instance=NAME][,quote=4|5|5.td15][,tcb=up-to-date|out-of-date|revoked][,platform-key=none][,booted=HEX]
+        /// NAME=SOCKET[,platform=tdx|gcp-tdx|nitro][,instance=NAME][,quote=4|5|5.td15][,tcb=up-to-date|out-of-date|revoked][,platform-key=none][,booted=HEX][,pcr2=HEX]
         #[arg(long = "machine", required = true)]
         machines: Vec<MachineSpec>,
         /// Permissions of the sockets, octal.

@@ -16,7 +16,7 @@ use crate::measure::{Guest, Measured};
 use crate::nitro::EnclaveHost;
 use crate::roots::SoftwareRoots;
 use crate::tdx::{PlatformSpec, QuoteFormat, QuotingEnclave};
-use crate::vtpm::{self, Vtpm};
+use crate::vtpm::Vtpm;
 
 /// An emulated machine. The same roots and name give the same identity and the same platform keys.
 pub struct Host {
@@ -94,6 +94,15 @@ impl Host {
         Self { booted: registers, ..self }
     }
 
+    /// This instance after the boot of a disk, which has left `pcr2` in its vTPM.
+    #[must_use]
+    pub fn with_pcr2(mut self, pcr2: Option<[u8; 32]>) -> Self {
+        if let Some((vtpm, pcr2)) = self.vtpm.as_mut().zip(pcr2) {
+            vtpm.kernel = pcr2;
+        }
+        self
+    }
+
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -143,8 +152,7 @@ impl Host {
     pub fn measurement(&self, measured: &Measured) -> Vec<u8> {
         let td = || self.booted.map_or_else(|| measured.tdx_measurement(), |registers| [registers.as_flattened(), &[0; 32]].concat());
         match self.hardware {
-            Hardware::Tdx { .. } if self.vtpm.is_some() => [td(), vtpm::boot_pcrs()].concat(),
-            Hardware::Tdx { .. } => td(),
+            Hardware::Tdx { .. } => [td(), self.vtpm.as_ref().map(Vtpm::boot_pcrs).unwrap_or_default()].concat(),
             Hardware::Nitro(_) => measured.nitro_measurement(),
         }
     }

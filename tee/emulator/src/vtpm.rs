@@ -22,6 +22,8 @@ const KERNEL: [u8; 32] = [2; 32];
 
 pub(crate) struct Vtpm {
     pub(crate) instance: Instance,
+    /// PCR2.
+    pub(crate) kernel: [u8; 32],
     attestation_key: Certified<P256Key>,
 }
 
@@ -43,15 +45,21 @@ impl Vtpm {
         };
         Ok(Self {
             instance: Instance { project_number: PROJECT_NUMBER.into(), instance_id: u64::from_be_bytes(id) },
+            kernel: KERNEL,
             attestation_key: root.issue(template, P256Key::derive(secret, &[b"vtpm", name.as_bytes()]))?,
         })
+    }
+
+    /// `PCR0 ‖ PCR2`.
+    pub(crate) fn boot_pcrs(&self) -> Vec<u8> {
+        [firmware(), self.kernel].concat()
     }
 
     /// Adds the TPM half to the evidence of a TD.
     pub(crate) fn complete(&self, td_evidence: &[u8]) -> Vec<u8> {
         let attestation = Attestation::decode(td_evidence).expect("the host encodes valid evidence");
         let PlatformEvidence::Tdx(td) = attestation.platform else { return td_evidence.to_vec() };
-        let pcrs = [boot_pcrs(), replay_runtime(&attestation.runtime_events, Bank::Sha256)].concat();
+        let pcrs = [self.boot_pcrs(), replay_runtime(&attestation.runtime_events, Bank::Sha256)].concat();
         // Magic, type and signer; extra data; clock and firmware version; PCRs 0, 2 and 14 of the SHA-256 bank; their digest.
         let mut message = b"\xffTCG\x80\x18\0\x02\0\x0b\0\x20".to_vec();
         message.extend(Sha256::digest(&td.quote));
@@ -73,7 +81,11 @@ impl Vtpm {
     }
 }
 
-/// `PCR0 ‖ PCR2` of every emulated instance, which follow the TD's registers in its measurement.
+/// `PCR0 ‖ PCR2` of an emulated instance by default, which follow the TD's registers in its measurement.
 pub fn boot_pcrs() -> Vec<u8> {
-    [*TcbPolicy::default().google_firmware().first().expect("the default policy lists a firmware"), KERNEL].concat()
+    [firmware(), KERNEL].concat()
+}
+
+fn firmware() -> [u8; 32] {
+    *TcbPolicy::default().google_firmware().first().expect("the default policy lists a firmware")
 }

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
-use dstack_deploy::gcp::{GuestOs, Placement};
+use dstack_deploy::gcp::{Firmware, GuestOs, Placement};
 use dstack_deploy::nitro::{Kernel, Programs, Size};
 use dstack_deploy::{App, Dist, IDENTITY_FILE, Inputs, Settings};
 use dstack_env::sealed::SealedEnv;
@@ -78,6 +78,12 @@ pub(crate) struct Arguments {
     /// dstack's guest OS, dstack-cloud-VERSION-uki.tar.gz.
     #[arg(long, value_name = "FILE", help_heading = "Google Cloud")]
     os: Option<PathBuf>,
+    /// Google's published firmware. The policy then also pins the ACPI tables of the machine type.
+    #[arg(long, value_name = "FILE", help_heading = "Google Cloud")]
+    firmware: Option<PathBuf>,
+    /// Table of the digests that each machine type has in RTMR0 [default: a built-in one for c3-standard-4]
+    #[arg(long, value_name = "FILE", requires = "firmware", help_heading = "Google Cloud")]
+    machine_digests: Option<PathBuf>,
     /// Id of the project.
     #[arg(long, help_heading = "Google Cloud")]
     project: Option<String>,
@@ -90,7 +96,7 @@ pub(crate) struct Arguments {
     /// Size of the encrypted data disk.
     #[arg(long, default_value_t = 20, help_heading = "Google Cloud")]
     data_gb: u32,
-    /// Allow the OS by its image id, which is known before any boot. Anybody with a TDX host can then get the app's keys.
+    /// Allow the OS by its image id even with an old stub or without an AML sandbox. Anybody with a TDX host can then get the app's keys.
     #[arg(long, help_heading = "Google Cloud")]
     dangerous_allow_image_id: bool,
     /// File that `dstack env seal` wrote. It changes no identity.
@@ -151,6 +157,7 @@ fn build(arguments: &Arguments, cluster: &ClusterFolder) -> Result<Dist, Failure
         enclave,
         sealed_env: arguments.sealed_env.as_deref().map(sealed_env).transpose()?,
         os: package.inspect(|path| waiting.on(format!("the measurement of {}", path.display()))).map(GuestOs::read).transpose()?,
+        firmware: arguments.firmware.as_deref().map(|file| Firmware::read(file, arguments.machine_digests.as_deref())).transpose()?,
         software_roots: cluster.roots.iter().filter(|root| root.is_software()).map(|root| root.der().to_vec()).collect(),
         cluster_files: [cluster.collateral.bytes().to_vec(), cluster.genesis.encode(), cluster.directory.proof().encode()],
     };

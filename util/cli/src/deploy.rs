@@ -36,6 +36,7 @@ Google Cloud, main.tf.json. The same inputs give the same bytes, so other operat
   [[node]]                            # 3 to 64 of them
   name = "kms-1"
   zone = "us-central1-a"
+  # project = "kms-1-project"         # its own, in place of gcp.project; on AWS, profile = "kms-1" names its account
   # hosts = ["kms-1.example"]         # further names for the certificate that dstack's guests see
 
   [[node]]

@@ -9,6 +9,7 @@ pub(crate) mod node_parts;
 mod own_kernel;
 mod programs;
 mod qemu;
+pub(crate) mod systemd;
 mod vsock;
 
 use std::fs;

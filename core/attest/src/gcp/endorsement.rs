@@ -30,10 +30,26 @@ pub fn image_id(rtmr1: &[u8; 48], rtmr2: &[u8; 48]) -> [u8; 32] {
     Sha256::new().chain_update(b"DKMS-V1-IMAGE").chain_update(rtmr1).chain_update(rtmr2).finalize().into()
 }
 
+/// The name of a boot disk on one type of machine. Unlike an [`image_id`] it covers the ACPI tables, and like it, it identifies code only
+/// together with an endorsed MRTD.
+#[must_use]
+pub fn boot_id(rtmr0: &[u8; 48], rtmr1: &[u8; 48], rtmr2: &[u8; 48]) -> [u8; 32] {
+    Sha256::new().chain_update(b"DKMS-V1-BOOT-ID").chain_update(rtmr0).chain_update(rtmr1).chain_update(rtmr2).finalize().into()
+}
+
 /// The URL at which Google publishes the endorsement of `mrtd`.
 #[must_use]
 pub fn endorsement_url(mrtd: &[u8]) -> String {
     format!("https://storage.googleapis.com/gce_tcb_integrity/ovmf_x64_csm/tdx/{}.{ENDORSEMENT_EXTENSION}", hex::encode(mrtd))
+}
+
+/// The result of verifying an endorsement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Endorsed {
+    /// The security version number that Google gives to the firmware.
+    pub(crate) svn: u32,
+    pub(crate) expiry: UnixMillis,
+    pub(crate) has_software_root: bool,
 }
 
 /// A parsed endorsement. Nothing in it is trusted before [`Endorsement::verify`].
@@ -74,9 +90,8 @@ impl Endorsement {
         &self.golden.certificate
     }
 
-    /// Verifies the signature, and that Google's root or a software root issued the signer's certificate. Returns the expiry, and whether
-    /// the root is a software root.
-    pub(crate) fn verify(&self, roots: &TrustRoots, now: UnixMillis) -> Result<(UnixMillis, bool), AttestError> {
+    /// Verifies the signature, and that Google's root or a software root issued the signer's certificate.
+    pub(crate) fn verify(&self, roots: &TrustRoots, now: UnixMillis) -> Result<Endorsed, AttestError> {
         let signer = x509::parse(self.signer(), PART)?;
         let software = roots.iter().filter(|root| root.is_software()).map(Root::der);
         let anchors = [GOOGLE_ROOT].into_iter().chain(software).filter_map(|der| Some((x509::parse(der, PART).ok()?, der != GOOGLE_ROOT)));
@@ -87,7 +102,8 @@ impl Endorsement {
         }
         let mut validity = Validity::at(now.0);
         [&root, &signer].into_iter().try_for_each(|certificate| validity.certificate(certificate, PART))?;
-        Ok((UnixMillis(validity.earliest_expiry_ms()), is_software))
+        let svn = self.golden.tdx.as_ref().map_or(0, |tdx| tdx.svn);
+        Ok(Endorsed { svn, expiry: UnixMillis(validity.earliest_expiry_ms()), has_software_root: is_software })
     }
 }
 
@@ -124,6 +140,8 @@ struct Timestamp {
 
 #[derive(Message)]
 struct Tdx {
+    #[prost(uint32, tag = "1")]
+    svn: u32,
     #[prost(message, repeated, tag = "2")]
     measurements: Vec<Measurement>,
 }
@@ -155,7 +173,8 @@ mod tests {
     #[test]
     fn an_endorsement_counts_for_the_firmware_that_it_lists_while_its_signer_is_valid() {
         let pool = pool(&[ENDORSEMENT.to_vec()]);
-        assert!(pool.check(NOW, &roots()).is_empty() && pool.endorsing(&[7; 48], &roots(), NOW).is_some());
+        assert!(pool.check(NOW, &roots()).is_empty());
+        assert_eq!(pool.endorsing(&[7; 48], &roots(), NOW).map(|endorsed| endorsed.svn), Some(2));
         assert_eq!(pool.endorsing(&[8; 48], &roots(), NOW), None);
         assert_eq!(pool.endorsing(&[7; 48], &roots(), IN_2033), None);
         assert_eq!(pool.check(NOW, &TrustRoots::production())[0].error, AttestError::UntrustedRoot { chain: PART });

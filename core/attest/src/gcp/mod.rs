@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 
 pub use chain::{chain_of_pem, verify_ak, walk_ak};
 pub use checks::CHECKS;
-pub use endorsement::{ENDORSEMENT_BYTES_MAX, ENDORSEMENT_EXTENSION, ENDORSEMENTS_MAX, endorsement_url, image_id};
+pub use endorsement::{ENDORSEMENT_BYTES_MAX, ENDORSEMENT_EXTENSION, ENDORSEMENTS_MAX, boot_id, endorsement_url, image_id};
 pub use instance::Instance;
 
 use crate::{
@@ -73,8 +73,7 @@ impl VerifiedVtpm {
     }
 
     /// Hash of the OS image that the TPM names, tied to the third event of PCR2; `None` where the evidence carries no events of PCR2.
-    /// Google's
-    /// host runs the TPM and nothing ties PCR2 to the TD, so no decision may rest on it.
+    /// Google's host runs the TPM and nothing ties PCR2 to the TD, so it does not prove what the TD has booted.
     #[must_use]
     pub const fn os_image_hash(&self) -> Option<[u8; 32]> {
         self.os_image_hash

@@ -5,7 +5,7 @@
 //! Source: dstack/attestation.md §5.4, §6 and §7.
 
 use dstack_protocol::UnixMillis;
-use sha2::{Digest, Sha256};
+use sha2::{Digest, Sha256, Sha384};
 
 use super::{VerifiedDocument, document::DocumentKind, verify_document};
 use crate::{
@@ -17,6 +17,8 @@ use crate::{
 
 /// PCRs of what was started: boot loader and kernel image, Secure Boot, command line.
 pub(super) const BOOT_PCRS: [u8; 3] = [4, 7, 12];
+/// The PCR of the UEFI drivers and option ROMs that the firmware has loaded.
+const DRIVERS_PCR: u8 = 2;
 /// The PCR that runtime events extend.
 const RUNTIME_PCR: u8 = 14;
 
@@ -34,6 +36,19 @@ pub fn verify(document: &[u8], roots: &TrustRoots, now: UnixMillis) -> Result<Ve
 /// As [`verify`].
 pub fn verify_traced(document: &[u8], roots: &TrustRoots, now: UnixMillis, trace: &Trace) -> Result<VerifiedDocument, AttestError> {
     verify_document(document, DocumentKind::NitroTpm, roots, now, trace)
+}
+
+/// The bytes that the instance's names have in addition to the boot PCRs: none if PCR2 holds only its separator, and otherwise PCR2.
+///
+/// Whoever launches an instance sets its UEFI variables, and a driver that they name can replace the kernel's arguments without changing
+/// a boot PCR. Such a boot therefore has other names, which match only where operators have listed them (ADR 0078).
+///
+/// # Errors
+/// [`AttestError::Field`] if the document lacks PCR2.
+pub fn foreign_drivers(document: &VerifiedDocument) -> Result<&[u8], AttestError> {
+    let drivers = document.pcrs().required(DRIVERS_PCR)?;
+    let lone_separator = Sha384::new().chain_update([0; 48]).chain_update(Sha384::digest([0; 4])).finalize();
+    Ok(if drivers[..] == lone_separator[..] { &[] } else { drivers })
 }
 
 /// Proves that `events` replay to the document's PCR14.

@@ -309,7 +309,7 @@ fn both_halves_make_an_identity_and_neither_alone() {
     let quote = vectors.file(vector, "quote");
     let fact = |name: &str| vector["identity"][name].as_str().unwrap();
     let collateral = common::bundle(fact("fmspc"), &vectors.file(vector, "collateral"));
-    let half = Half::new(&quote, Vec::new());
+    let mut half = Half::new(&quote, Vec::new());
     let now = UnixMillis(common::millis(vector["valid_at"].as_str().unwrap()));
     let evidence = |tpm: TpmQuote| Attestation {
         platform: PlatformEvidence::GcpTdx(TdxEvidence { quote: quote.clone(), event_log: Vec::new() }, tpm),
@@ -335,15 +335,24 @@ fn both_halves_make_an_identity_and_neither_alone() {
 
     // The firmware is endorsed only by a valid endorsement that lists its MRTD.
     let trusting = roots.clone().with_software_root(ENDORSEMENT_ROOT).unwrap();
-    let is_endorsed = |roots: &TrustRoots, endorsement: &[u8]| {
+    let verified = |whole: &Attestation, roots: &TrustRoots, endorsement: &[u8]| {
         let pool = X509Pool::default().with_endorsements([&endorsement.to_vec()]).unwrap();
         let collateral = CollateralBundle::compose(collateral.tdx_platforms(), &pool).unwrap();
-        verify(&whole.encode(), &VerifyContext { now, roots, collateral: &collateral, tcb: &tcb }).unwrap().has_endorsed_firmware()
+        verify(&whole.encode(), &VerifyContext { now, roots, collateral: &collateral, tcb: &tcb }).unwrap()
     };
-    assert!(is_endorsed(&trusting, ENDORSEMENT) && !is_endorsed(&roots, ENDORSEMENT) && !identity.has_endorsed_firmware());
+    let is_endorsed = |roots: &TrustRoots, endorsement: &[u8]| verified(&whole, roots, endorsement).firmware_svn() == Some(2);
+    assert!(is_endorsed(&trusting, ENDORSEMENT) && !is_endorsed(&roots, ENDORSEMENT) && identity.firmware_svn().is_none());
     let mut forged = ENDORSEMENT.to_vec();
     forged[ENDORSEMENT.len() - 1] ^= 1;
     assert!(!is_endorsed(&trusting, &forged));
+
+    // Another OS on the instance has the same vTPM sign the same TD's quote. Only PCR2 tells the two apart.
+    let name = verified(&whole, &trusting, ENDORSEMENT).image_name().unwrap();
+    let own_pcr2 = std::mem::replace(&mut half.pcrs[1].1, vec![6; 32]);
+    half.event_log.clear();
+    let relayed = verified(&evidence(half.quote()), &trusting, ENDORSEMENT);
+    assert_eq!((&relayed.image_name().unwrap()[..64], &name[64..]), (&name[..64], &own_pcr2[..]));
+    assert_eq!(relayed.allowed_names(|allowed| allowed.measurement == name).count(), 0);
 
     assert_eq!(verify(&evidence(TpmQuote::default()).encode(), &context).unwrap_err().class().as_str(), "parse.field");
     let other = Half { extra_data: vec![1; 32], ..half };

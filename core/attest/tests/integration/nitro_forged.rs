@@ -30,6 +30,9 @@ struct Forge {
     document: Vec<(&'static str, Value)>,
 }
 
+/// PCR2 of the vector `nitro-tpm-ec2`.
+const LONE_SEPARATOR: &str = "518923b0f955d08da077c96aaba522b9decede61c599cea6c41889cfbea4ae4d50529d96fe4d1afdafb65e7f95bf23c4";
+
 fn params(name: &str, is_ca: IsCa, usages: &[KeyUsagePurpose]) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -94,9 +97,17 @@ impl Forge {
     }
 
     /// The same as the document of a NitroTPM: 24 PCRs under their other name.
-    fn of_tpm(mut self) -> Self {
+    fn of_tpm(self) -> Self {
+        self.of_tpm_with_drivers(&hex::decode(LONE_SEPARATOR).unwrap())
+    }
+
+    fn of_tpm_with_drivers(mut self, pcr2: &[u8]) -> Self {
         self.document.retain(|(known, _)| *known != "pcrs");
-        let value = |index: u8| Value::Bytes(if index == 14 { replay_runtime(&tpm_events()).to_vec() } else { vec![index + 1; 48] });
+        let value = |index: u8| match index {
+            2 => Value::Bytes(pcr2.to_vec()),
+            14 => Value::Bytes(replay_runtime(&tpm_events()).to_vec()),
+            _ => Value::Bytes(vec![index + 1; 48]),
+        };
         let pcrs = Value::Map((0..24).map(|index| (Value::Integer(index.into()), value(index))).collect());
         self.with("nitrotpm_pcrs", pcrs).with("module_id", Value::Text("i-1-tpm0000000000000000".into()))
     }
@@ -228,6 +239,12 @@ fn a_tpm_image_that_was_not_booted_is_refused() {
     assert_eq!(with(good).unwrap().os_image_hash(), Some(hash));
     assert_eq!(with(config([1; 32]).0).unwrap_err().class().as_str(), "policy.measurement");
     assert_eq!(with(format!("{{\"os_image_hash\":\"{}\"}}", "aa".repeat(32))).unwrap_err().class().as_str(), "policy.measurement");
+
+    // After a foreign driver, the boot PCRs are those of the image, and prove nothing.
+    let (hijacked, roots) = tpm_attestation(Forge::new().of_tpm_with_drivers(&[3; 48]));
+    let hijacked = verify_tpm(&Attestation { config: config(boot).0, ..hijacked }, &roots).unwrap();
+    let honest = with(config(boot).0).unwrap();
+    assert_eq!((hijacked.os_image_hash(), hijacked.measurement()), (None, &[honest.measurement(), &[3; 48]].concat()[..]));
 }
 
 #[test]

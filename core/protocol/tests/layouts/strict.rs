@@ -239,6 +239,13 @@ fn a_policy_keeps_its_rules() {
     refuses_field(&gpus, "gpu_policy_hashes", |p| p.gpu.policy_hashes.clear());
     refuses_field(&gpus, "gpu_policy_hashes", |p| p.platforms.push(Platform::Nitro));
     refuses_field(&gpus, "gpus", |p| p.platforms.push(Platform::SevSnp));
+    // Version 6 has rules for Google Cloud, with or without GPU rules.
+    let mut on_gcp = AppPolicy { platforms: vec![Platform::GcpTdx], ..policy.clone() };
+    on_gcp.tcb.gcp.accept_unmeasured_arguments = true;
+    refuses_field(&on_gcp, "gpu_policy_hashes", |p| p.gpu.devices_min = 1);
+    let mut bytes = on_gcp.encode();
+    *bytes.last_mut().unwrap() = 0;
+    assert!(matches!(AppPolicy::decode(&bytes), Err(DecodeError::Field { field: "version", .. })));
     // A policy that asks the authority is version 3, whatever its TCB rules.
     for tcb in [TcbRules::default(), TcbRules { grace_s: 7, ..TcbRules::default() }] {
         let asks = AppPolicy { ask_authority: true, compose_hashes: Vec::new(), tcb, ..policy.clone() };

@@ -293,7 +293,7 @@ pub(crate) fn layouts() -> Vec<Layout> {
         extended::<State>("state-2"),
         Layout { name: "state-3", make: |s| compact(s).to_wire(), through: through::<State>, round_trip: |s| comes_back(&compact(s)) },
     ];
-    all.extend(variants!(AppPolicy: 0 "app-policy-authority", 1 "app-policy-boot-only", 2 "app-policy-gpu"));
+    all.extend(variants!(AppPolicy: 0 "app-policy-authority", 1 "app-policy-boot-only", 2 "app-policy-gpu", 3 "app-policy-gcp"));
     all.extend(variants!(Command:
         0 "command-genesis", 1 "command-beacon", 2 "command-intents", 3 "command-ceremony", 4 "command-open", 5 "command-step",
         6 "command-governance", 7 "command-checkpoint", 8 "command-collateral",

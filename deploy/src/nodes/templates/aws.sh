@@ -3,6 +3,8 @@
 # Usage: sh node.sh image|up|production|upgrade|removable|down|clean NODE ZONE
 set -eu
 name=@NAME@ node=$2 zone=$3 region=${3%?} here=$(dirname "$0")
+case $node in
+@PROFILES@esac
 export AWS_REGION="$region" AWS_DEFAULT_REGION="$region" AWS_DEFAULT_OUTPUT=text AWS_PAGER=
 own="Name=tag:dstack-cluster,Values=$name" named="Name=tag:Name,Values=$node"
 tags="Tags=[{Key=dstack-cluster,Value=$name},{Key=Name,Value=$node}]"

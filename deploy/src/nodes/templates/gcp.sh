@@ -3,6 +3,8 @@
 # Usage: sh node.sh image|up|production|upgrade|removable|down|clean NODE ZONE
 @COMMON@
 node=$2 zone=$3 region=${3%-*} build=@BUILD@ here=$(dirname "$0")
+case $node in
+@PROJECTS@esac
 image=$name-$build machine="name~^$node\$ AND zone:$zone"
 
 case $1 in

@@ -24,6 +24,8 @@ pub struct MachineSpec {
     pub platform_key: bool,
     /// MRTD and RTMR0 to RTMR2, if a node is to be measured as a booted disk and not as its executable.
     pub booted: Option<[[u8; 48]; 4]>,
+    /// PCR2 of the instance's vTPM after that boot.
+    pub pcr2: Option<[u8; 32]>,
 }
 
 /// Hardware of a machine.
@@ -58,7 +60,7 @@ impl MachineSpec {
         };
         let host = host.map(|host| host.booted_as(self.booted));
         match &self.instance {
-            Some(instance) => host?.with_instance(instance, roots),
+            Some(instance) => host?.with_instance(instance, roots).map(|host| host.with_pcr2(self.pcr2)),
             None => host.map(|host| if self.platform_key { host } else { host.without_platform_key() }),
         }
     }
@@ -77,7 +79,7 @@ impl FromStr for MachineSpec {
         let mut parts = rest.split(',');
         let socket = parts.next().filter(|path| !path.is_empty()).ok_or_else(|| wrong("the socket is missing"))?;
         let (mut nitro, mut format, mut tcb, mut platform_key) = (false, None, None, true);
-        let (mut instance, mut booted) = (None, None);
+        let (mut instance, mut booted, mut pcr2) = (None, None, None);
         for part in parts {
             match part {
                 "platform=tdx" => nitro = false,
@@ -86,6 +88,10 @@ impl FromStr for MachineSpec {
                 _ if part.starts_with("booted=") => {
                     let registers = booted.insert([[0; 48]; 4]).as_flattened_mut();
                     hex::decode_to_slice(part.trim_start_matches("booted="), registers).map_err(|_| wrong("booted has 384 hex digits"))?;
+                }
+                _ if part.starts_with("pcr2=") => {
+                    hex::decode_to_slice(part.trim_start_matches("pcr2="), pcr2.insert([0; 32]))
+                        .map_err(|_| wrong("pcr2 has 64 hex digits"))?;
                 }
                 "platform=nitro" => nitro = true,
                 "quote=4" => format = Some(QuoteFormat::V4),
@@ -97,7 +103,7 @@ impl FromStr for MachineSpec {
                 "platform-key=none" => platform_key = false,
                 _ => {
                     let options = "options: platform=tdx|gcp-tdx|nitro, instance=NAME, quote=4|5|5.td15, \
-                                   tcb=up-to-date|out-of-date|revoked, platform-key=none, booted=HEX";
+                                   tcb=up-to-date|out-of-date|revoked, platform-key=none, booted=HEX, pcr2=HEX";
                     return Err(wrong(options));
                 }
             }
@@ -107,7 +113,15 @@ impl FromStr for MachineSpec {
             (true, ..) => return Err(wrong("instance, quote and tcb are options of TDX")),
             (false, format, tcb) => MachineKind::Tdx(format.unwrap_or(QuoteFormat::V4), tcb.unwrap_or(Tcb::UpToDate)),
         };
-        Ok(Self { name: name.to_owned(), socket: PathBuf::from(socket), kind, instance: instance.map(str::to_owned), platform_key, booted })
+        Ok(Self {
+            name: name.to_owned(),
+            socket: PathBuf::from(socket),
+            kind,
+            instance: instance.map(str::to_owned),
+            platform_key,
+            booted,
+            pcr2,
+        })
     }
 }
 

@@ -91,24 +91,31 @@ impl VerifyArguments {
 }
 
 /// Verifies evidence with a cluster's roots and collateral, and returns its OS image as policies list it. A bare form
-/// suffices, since it contains the boot registers.
-pub(crate) fn os_image(text: &str, folder: &ClusterFolder, tcb: &TcbPolicy) -> Result<(Platform, [u8; 32]), Failure> {
+/// suffices, since it contains the boot registers. Only the other forms have [`Facts`].
+pub(crate) fn os_image(text: &str, folder: &ClusterFolder, tcb: &TcbPolicy) -> Result<(Platform, [u8; 32], Option<Facts>), Failure> {
     // Addresses are refused: whoever answered there would choose the policy's OS image.
     let hint = "save the evidence of a guest that you started yourself, and give that file";
     let evidence = Evidence::given(text)?.ok_or_else(|| Failure::usage(format!("{text} is neither a file nor hex or base64"), hint))?;
     let context = VerifyContext { now: SystemClock::new().now(), roots: &folder.roots, collateral: &folder.collateral, tcb };
     let refused =
         |error: AttestError| Failure::wrong(format!("{text}: {}: {}", error.class(), line(&error.to_string())), error.explain().fix);
-    Ok(match proven(&evidence, &context, &Trace::new()).map_err(refused)? {
-        Verified::Identity(identity) => (identity.platform(), Facts::from(&*identity).os_image()),
+    let (platform, os_image) = match proven(&evidence, &context, &Trace::new()).map_err(refused)? {
+        Verified::Identity(identity) => {
+            let facts = Facts::from(&*identity);
+            return Ok((facts.platform, facts.os_image(), Some(facts)));
+        }
         Verified::Td(td) => {
             let [rtmr0, rtmr1, rtmr2, _] = &td.body().rtmr;
             (Platform::Tdx, sha256(&[&td.body().mr_td, rtmr0, rtmr1, rtmr2]))
         }
+        Verified::Document(Platform::NitroTpm, document) => {
+            (Platform::NitroTpm, sha256(&[document.image(), nitro::tpm::foreign_drivers(&document).map_err(refused)?]))
+        }
         Verified::Document(platform, document) => (platform, document.image_hash()),
         Verified::Report(verified) => (Platform::SevSnp, sha256(&[&verified.report().measurement])),
         Verified::Azure(vm) => (Platform::AzureTdx, sha256(&[&vm.measurement()])),
-    })
+    };
+    Ok((platform, os_image, None))
 }
 
 fn proven(evidence: &Evidence, context: &VerifyContext<'_>, trace: &Trace) -> Result<Verified, AttestError> {

@@ -191,6 +191,12 @@ pub(super) fn policy_fields(policy: &AppPolicy) -> Vec<Field> {
         Field::new("key classes", policy.classes.iter().map(|class| class.name())),
         Field::one("boot only", boot_only(policy)),
     ];
+    if policy.tcb.gcp.min_firmware_svn > 0 {
+        fields.push(Field::one("gcp firmware", format!("security version {} or later", policy.tcb.gcp.min_firmware_svn)));
+    }
+    if policy.tcb.gcp.accept_unmeasured_arguments {
+        fields.push(Field::one("gcp arguments", "UNMEASURED ones are accepted: a guest's host can run its own code and get the keys"));
+    }
     if !policy.gpu.policy_hashes.is_empty() {
         let hashes = policy.gpu.policy_hashes.iter();
         fields.push(Field::new("gpu policy", hashes.flat_map(|hash| [hex::encode(hash), gpu_policy::effect(hash)])));
@@ -329,6 +335,7 @@ mod tests {
                 min_evaluation: 18,
                 refused_advisories: vec!["INTEL-SA-00828".to_owned()],
                 accept_vlek: true,
+                ..TcbRules::default()
             },
             ask_authority: false,
             boot_only: vec![KeyClass::Disk],

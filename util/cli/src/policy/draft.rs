@@ -7,7 +7,7 @@ use dstack_protocol::governance::Object;
 use dstack_protocol::limits::{
     ADVISORY_BYTES_MAX, PATH_BYTES_MAX, POLICY_ADVISORIES_MAX, POLICY_HASHES_MAX, POLICY_PATHS_MAX, SESSION_MS_MAX,
 };
-use dstack_protocol::policy::{AppPolicy, GpuRules, PathRule, Rate, TcbRules};
+use dstack_protocol::policy::{AppPolicy, GcpRules, GpuRules, PathRule, Rate, TcbRules};
 use dstack_protocol::release::KeyClass;
 use dstack_protocol::{Platform, TcbStatus, Wire};
 use serde::{Deserialize, Serialize};
@@ -43,6 +43,10 @@ pub(crate) struct Draft {
     pub(crate) refuse_advisories: Vec<String>,
     #[serde(default)]
     pub(crate) accept_vlek: bool,
+    #[serde(default)]
+    pub(crate) min_firmware_svn: u32,
+    #[serde(default)]
+    pub(crate) accept_unmeasured_arguments: bool,
     pub(crate) classes: Vec<String>,
     #[serde(default)]
     pub(crate) paths: Vec<String>,
@@ -90,6 +94,8 @@ impl Draft {
             min_evaluation: policy.tcb.min_evaluation,
             refuse_advisories: policy.tcb.refused_advisories.clone(),
             accept_vlek: policy.tcb.accept_vlek,
+            min_firmware_svn: policy.tcb.gcp.min_firmware_svn,
+            accept_unmeasured_arguments: policy.tcb.gcp.accept_unmeasured_arguments,
             classes: classes(&policy.classes),
             paths: policy.paths.iter().map(path).collect(),
             rate: Some(policy.rate.per_second),
@@ -188,6 +194,7 @@ impl Draft {
                 min_evaluation: self.min_evaluation,
                 refused_advisories: list("advisory", &self.refuse_advisories, |id| Ok(id.to_ascii_uppercase()))?,
                 accept_vlek: self.accept_vlek,
+                gcp: GcpRules { min_firmware_svn: self.min_firmware_svn, accept_unmeasured_arguments: self.accept_unmeasured_arguments },
             },
         };
         let policy = AppPolicy::decode(&policy.encode()).map_err(|error| bad(error.to_string()))?;
@@ -322,8 +329,10 @@ mod tests {
         draft.min_evaluation = 18;
         draft.refuse_advisories = vec!["intel-sa-00002".to_owned(), "INTEL-SA-00001".to_owned()];
         draft.accept_vlek = true;
+        (draft.min_firmware_svn, draft.accept_unmeasured_arguments) = (3, true);
+        let gcp = GcpRules { min_firmware_svn: 3, accept_unmeasured_arguments: true };
         let refused_advisories = vec!["INTEL-SA-00001".to_owned(), "INTEL-SA-00002".to_owned()];
-        let expected = TcbRules { grace_s: 2_592_000, min_evaluation: 18, refused_advisories, accept_vlek: true };
+        let expected = TcbRules { grace_s: 2_592_000, min_evaluation: 18, refused_advisories, accept_vlek: true, gcp };
         assert_eq!(draft.policy().unwrap().1.tcb, expected);
     }
 

@@ -1,11 +1,15 @@
 //! `dstack policy propose`: proposal of an app policy.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
+use dstack_deploy::IDENTITY_FILE;
+use dstack_policy::Facts;
 use dstack_protocol::Wire as _;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::policy::AppPolicy;
+use dstack_protocol::printable::line;
+use serde_json::Value;
 
 use super::draft::{Draft, unlisted};
 use super::entry::{self, ActionArguments};
@@ -26,6 +30,7 @@ that the app will have (processors and memory change the registers: give one pie
   curl --unix-socket /run/dstack/dstack.sock -H 'Content-Type: application/json' -d '{"report_data":"00"}' http://agent/Attest |
     jq -r .attestation > guest.evidence
 The evidence is verified with the cluster's roots and collateral and the policy's TCB rules. The guest may run any app.
+On Google Cloud, its RTMR1 and RTMR2 must be those in the identity.json that `dstack build` wrote beside --file.
 
 --boot-only: a guest that runs `dstack-util setup` gets its disk and env keys during boot and stores them in a
 file, so a later request for them is not legitimate. If agents request keys from the cluster themselves
@@ -44,6 +49,7 @@ The same as a file (--file policy.toml):
   classes = ["disk", "env", "k256", "custom"]
   paths = ["prefix:/"]              # of class custom
   # tcb = ["UpToDate"]  tcb_grace = "30d"  min_evaluation = 17  refuse_advisories = ["INTEL-SA-00828"]  accept_vlek = false
+  # min_firmware_svn = 0  accept_unmeasured_arguments = false     # on Google Cloud
   # rate = 100  burst = 3000  session_s = 3600  allow_legacy = false
   # boot_only = ["disk", "env"]     # [] where agents ask the cluster themselves
   # gpus = 1  gpu_policy_hashes = ["<32 bytes>"]
@@ -59,7 +65,7 @@ pub(crate) struct Arguments {
     #[command(flatten)]
     action: ActionArguments,
     /// TOML file with the whole policy.
-    #[arg(long, conflicts_with_all = ["app_id", "delegation", "ask_authority", "name", "platforms", "compose_hashes", "any_os_image", "os_images", "tcb", "tcb_grace", "min_evaluation", "refuse_advisories", "accept_vlek", "classes", "paths", "rate", "burst", "session_s", "allow_legacy", "boot_only", "gpus", "gpu_policy_hashes"])]
+    #[arg(long, conflicts_with_all = ["app_id", "delegation", "ask_authority", "name", "platforms", "compose_hashes", "any_os_image", "os_images", "tcb", "tcb_grace", "min_evaluation", "refuse_advisories", "accept_vlek", "min_firmware_svn", "accept_unmeasured_arguments", "classes", "paths", "rate", "burst", "session_s", "allow_legacy", "boot_only", "gpus", "gpu_policy_hashes"])]
     file: Option<PathBuf>,
     /// App id, hex.
     #[arg(long, required_unless_present_any = ["file", "delegation"])]
@@ -103,6 +109,12 @@ pub(crate) struct Arguments {
     /// Accept SEV-SNP reports signed by a VLEK.
     #[arg(long)]
     accept_vlek: bool,
+    /// On Google Cloud, the minimum security version that Google has signed for the firmware.
+    #[arg(long, default_value_t = 0)]
+    min_firmware_svn: u32,
+    /// On Google Cloud, accept an OS whose stub leaves RTMR2 at zero. A guest's host can then get the app's keys.
+    #[arg(long)]
+    accept_unmeasured_arguments: bool,
     /// Key classes: disk, env, k256, custom, p256.
     #[arg(long = "class", value_delimiter = ',', required_unless_present = "file")]
     classes: Vec<String>,
@@ -142,7 +154,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = arguments.action.connect()?;
     let (object, policy) = match arguments.os_evidence.as_slice() {
         [] => draft.policy()?,
-        evidence => with_images_of(&draft, evidence, &nodes.folder)?,
+        evidence => with_images_of(&draft, evidence, &nodes.folder, arguments.file.as_deref())?,
     };
     if !policy.vouches_for_os() {
         return Err(unlisted(&policy.platforms));
@@ -151,17 +163,24 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     entry::propose(&nodes, &arguments.action, kind, object, policy.encode())
 }
 
-/// Builds the policy and adds the OS images proven by `evidence` to those of the draft.
-fn with_images_of(draft: &Draft, evidence: &[String], folder: &ClusterFolder) -> Result<(Object, AppPolicy), Failure> {
+/// Builds the policy and adds the OS images proven by `evidence` to those of the draft, which was read from `file`.
+fn with_images_of(draft: &Draft, evidence: &[String], folder: &ClusterFolder, file: Option<&Path>) -> Result<(Object, AppPolicy), Failure> {
     // The policy is built first, because its TCB rules are needed to verify the evidence.
     let (object, mut policy) = Draft { any_os_image: draft.os_images.is_empty(), ..draft.clone() }.policy()?;
     let tcb = dstack_policy::tcb_policy(&policy);
     for text in evidence {
-        let (platform, os_image) = os_image(text, folder, &tcb)?;
+        let (platform, os_image, facts) = os_image(text, folder, &tcb)?;
         if !policy.platforms.contains(&platform) {
             let allowed: Vec<&str> = policy.platforms.iter().map(|platform| platform.name()).collect();
             let what = format!("{text} is evidence of {}, the policy allows {}", platform.name(), allowed.join(", "));
             return Err(Failure::usage(what, "give evidence of a guest on a platform of the policy, or add its platform"));
+        }
+        if let Some(facts) = facts {
+            require_built_os(text, &facts, file)?;
+            facts.check_gcp_boot(policy.tcb.gcp).map_err(|refusal| {
+                let what = format!("{text}: expected {}, got {}", refusal.expected, refusal.got);
+                Failure::wrong(what, "this policy would refuse that guest; docs/boot-guests.md says what a safe one needs")
+            })?;
         }
         policy.os_images.push(os_image);
     }
@@ -170,6 +189,25 @@ fn with_images_of(draft: &Draft, evidence: &[String], folder: &ClusterFolder) ->
     policy.any_os_image = false;
     let checked = AppPolicy::decode(&policy.encode());
     checked.map(|policy| (object, policy)).map_err(|error| Failure::usage(format!("policy: {error}"), "list fewer images"))
+}
+
+/// Requires that a guest on Google Cloud has booted the OS which the build beside `policy_file` measured. Otherwise the host of that one
+/// boot would choose the policy's OS.
+fn require_built_os(evidence: &str, facts: &Facts, policy_file: Option<&Path>) -> Result<(), Failure> {
+    let Some([_, rtmr1, rtmr2]) = facts.gcp_rtmrs() else { return Ok(()) };
+    let Some(path) = policy_file.map(|file| file.with_file_name(IDENTITY_FILE)).filter(|path| path.exists()) else {
+        eprintln!("warning: there is no {IDENTITY_FILE} beside --file, so nothing confirms which OS the host of this evidence has booted");
+        return Ok(());
+    };
+    let identity: Value = serde_json::from_str(&files::read_text(&path, FILE_BYTES_MAX)?).unwrap_or_default();
+    for (name, got) in [("rtmr1", hex::encode(rtmr1)), ("rtmr2", hex::encode(rtmr2))] {
+        let expected = identity.pointer(&format!("/gcp/{name}")).and_then(Value::as_str).unwrap_or("none");
+        if expected != got {
+            let what = format!("{evidence} is of another boot than {}: expected {name} {}, got {got}", path.display(), line(expected));
+            return Err(Failure::wrong(what, "give the evidence of a machine that this build's up.sh has made"));
+        }
+    }
+    Ok(())
 }
 
 impl Arguments {
@@ -188,6 +226,8 @@ impl Arguments {
             min_evaluation: self.min_evaluation,
             refuse_advisories: self.refuse_advisories.clone(),
             accept_vlek: self.accept_vlek,
+            min_firmware_svn: self.min_firmware_svn,
+            accept_unmeasured_arguments: self.accept_unmeasured_arguments,
             classes: self.classes.clone(),
             paths: self.paths.clone(),
             rate: self.rate,

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use dstack_attest::wire::{Attestation, PlatformEvidence};
-use dstack_emulator::{Machine, Measured, SoftwareRoots, guest_image};
+use dstack_emulator::{Host, Machine, Measured, SoftwareRoots, guest_image};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_tee::Device as _;
 use serde_json::Value;
@@ -236,4 +236,42 @@ fn a_policy_takes_its_os_images_from_guests_that_the_operator_trusts() {
     assert!(code == 2 && told.contains("is evidence of nitro"), "{told}");
     let (code, told) = proposed("tdx", &["--any-os-image"]);
     assert!(code == 2 && told.contains("--os-evidence FILE") && !signed.exists(), "{told}");
+}
+
+#[test]
+fn evidence_of_google_cloud_must_show_the_built_os_and_measured_arguments() {
+    let dir = tempfile::tempdir().unwrap();
+    let roots = SoftwareRoots::generate(SystemClock::new().now()).unwrap();
+    let [genesis, key] = planned(dir.path(), &roots);
+    let file = |name: &str, content: String| {
+        std::fs::write(dir.path().join(name), content).unwrap();
+        dir.path().join(name).to_str().unwrap().to_owned()
+    };
+    // `built` and `booted` are the bytes of RTMR1 and RTMR2.
+    let proposed = |built: [u8; 2], booted: [u8; 2], setting: &str| {
+        let [rtmr1, rtmr2] = built.map(|byte| hex::encode([byte; 48]));
+        file("identity.json", serde_json::json!({"gcp": {"rtmr1": rtmr1, "rtmr2": rtmr2}}).to_string());
+        let (app_id, hash) = ("03".repeat(20), "aa".repeat(32));
+        let policy = format!("app_id = '{app_id}'\nname = 'web'\nplatforms = ['gcp-tdx']\ncompose_hashes = ['{hash}']\nclasses = ['disk']");
+        let host = Host::tdx("host", &roots).unwrap().with_instance("guest", &roots).unwrap();
+        let host = host.booted_as(Some([7, 8, booted[0], booted[1]].map(|byte| [byte; 48])));
+        let evidence = host.evidence(&Measured::Executable([0; 48]), &[0; 64], SystemClock::new().now()).unwrap();
+        let (policy, evidence) = (file("policy.toml", format!("{policy}\n{setting}")), file("evidence", hex::encode(evidence)));
+        let signed = dir.path().join("signed.bin");
+        let _absent = std::fs::remove_file(&signed);
+        let head = ["policy", "propose", "--genesis", &genesis, "--key", &key, "--base-version", "0", "--yes", "--sign-only"];
+        let (output, text) = dstack(&[&head[..], &[signed.to_str().unwrap(), "--file", &policy, "--os-evidence", &evidence]].concat());
+        (signed.exists(), text + &String::from_utf8_lossy(&output.stderr))
+    };
+    for (built, booted, setting, is_signed, sentence) in [
+        ([1, 2], [1, 2], "", true, "os image"),
+        ([1, 2], [3, 2], "", false, "expected rtmr1 0101"),
+        ([1, 2], [1, 3], "", false, "expected rtmr2 0202"),
+        ([1, 2], [1, 2], "min_firmware_svn = 1", false, "got one without a pinned endorsement"),
+        ([1, 0], [1, 0], "", false, "got RTMR2 of zero"),
+        ([1, 0], [1, 0], "accept_unmeasured_arguments = true", true, "UNMEASURED ones are accepted"),
+    ] {
+        let (signed, told) = proposed(built, booted, setting);
+        assert!(signed == is_signed && told.contains(sentence), "{sentence}: {told}");
+    }
 }

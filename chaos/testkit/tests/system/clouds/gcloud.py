@@ -31,6 +31,7 @@ def start(name, machine):
     rtmr0 = hashlib.sha384(bytes(number)).hexdigest()
     booted = fault.get("mrtd", FIRMWARES[machine["starts"] % 2]) + rtmr0 + fault.get("registers", project["images"][image]["registers"])
     spec = f"{fault.get('host', f'host-{number}')}=tee,platform=gcp-tdx,instance={machine['home']},booted={booted}"
+    spec += ",pcr2=" + fault.get("pcr2", project["images"][image]["pcr2"])
     run = lambda words, log, **more: subprocess.Popen(words, cwd=home, stdout=open(home / log, "w"), stderr=subprocess.STDOUT, **more).pid
     machine["pids"] = [run(["dstack-emulator", "tee", "--dir", HERE / "roots", "--machine", spec], "tee.log")]
     while not (found := re.search(r"identity=\w{24}(\w+)\nready", (home / "tee.log").read_text())):
@@ -58,7 +59,9 @@ if words[0] == "projects":
 elif words[:2] == ["storage", "cp"]:
     (HERE / "upload").write_bytes(pathlib.Path(words[2]).read_bytes())
 elif words[:3] == ["storage", "buckets", "describe"]:
-    sys.exit(0 if "images" in project else 1)
+    print(4711) if "buckets" in project else sys.exit(1)
+elif words[:3] == ["storage", "buckets", "create"]:
+    project["buckets"] = {}
 elif words[0] == "compute":
     _, kind, verb, name = (words + [""])[:4]
     items = project.setdefault(kind, {})
@@ -76,7 +79,8 @@ elif words[0] == "compute":
     elif (kind, verb) == ("images", "create"):
         (HERE / name).mkdir(exist_ok=True)
         subprocess.run(["sh", "-ec", UNPACK, "sh", HERE / "upload"], cwd=HERE / name, check=True)
-        item["registers"] = "".join(json.loads((HERE / "up/identity.json").read_text())["images"]["gcp"]["registers"])
+        measured = json.loads((HERE / "up/identity.json").read_text())["images"]["gcp"]
+        item.update(registers="".join(measured["registers"]), pcr2=measured["vtpm_pcr2"])
     elif (kind, verb) == ("instances", "create"):
         disks = [pairs(value) | {"zone": flag["zone"]} for key, value in flags if key == "create-disk"]
         project.setdefault("disks", {}).update({disk["name"]: disk for disk in disks})

@@ -1,20 +1,20 @@
-//! The target Google Cloud: the measurement against a real firmware, the disks against real tools, the scripts against gcloud's parser.
+//! The target Google Cloud: the choice of a policy, the disks against real tools, the scripts against gcloud's parser.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
-use dstack_deploy::gcp::{GuestOs, Placement};
+use dstack_deploy::gcp::{Firmware, GuestOs, Identity, Placement};
 use dstack_deploy::image::Source;
 use dstack_deploy::{App, Inputs, Settings};
 use dstack_fixtures::pages;
 use dstack_processes::process::outcome;
-use dstack_processes::{ClusterError, Process, until};
 use dstack_testkit::images;
+use sha2::{Digest as _, Sha384};
 
-use super::{has, is_installed, sh};
+use super::guest_boot::current_systemd;
+use super::{is_installed, sh};
 
 /// Stands in for a project: a file for each resource. It records its calls, and fails the one whose number is in `CUT`.
 const GCLOUD: &str = r#"#!/bin/sh
@@ -23,8 +23,9 @@ printf '%s\t' "$@" >> calls; echo >> calls
 case "$2 $3" in
     *" list") filter=${5#--filter=name~^}; made="project/$2-${filter%%\$*}"
         case $filter in *" NOT "*) [ ! -e "$made" ] || grep -L "${filter##*=}" "$made";; *) ls "$made" 2> /dev/null;; esac; exit 0;;
-    "buckets describe") test -e bucket;;
-    "buckets create") touch bucket;;
+    "describe "*) echo 4711;;
+    "buckets describe") cat bucket;;
+    "buckets create") echo 4711 > bucket;;
     *" create") set -C; echo "$@" > "project/$2-$4";;
     *" delete") rm "project/$2-$4";;
     "cp "*) [ "$(tar -tzf "$3")" = disk.raw ];;
@@ -32,33 +33,12 @@ esac
 "#;
 
 #[test]
-fn the_firmware_measures_what_was_computed() {
-    let Some(kit) = super::kit().filter(|_| has(&["qemu-system-x86_64", "swtpm"])) else { return };
+fn a_package_that_contradicts_itself_is_refused() {
+    let Some(kit) = super::kit() else { return };
     let scratch = tempfile::tempdir().unwrap();
-    let (dir, package) = (scratch.path(), scratch.path().join("os.tar.gz"));
-    images::guest_os(&kit.path("vmlinuz").unwrap(), &package).unwrap();
-    let os = GuestOs::read(&package).unwrap();
-
-    sh(dir, "tar -xzf os.tar.gz; cp /usr/share/OVMF/OVMF_VARS_4M.fd vars");
-    let command = |line: &str| {
-        let (mut words, mut command) = (line.split_whitespace(), Command::new("env"));
-        command.args(&mut words).current_dir(dir);
-        command
-    };
-    let _tpm = Process::spawn("swtpm", &command("swtpm socket --tpm2 --tpmstate dir=. --ctrl type=unixio,path=tpm"), &dir.join("tpm.log"))
-        .unwrap();
-    let waiting = |got: String| ClusterError::Unexpected { from: "machine".to_owned(), got };
-    until("the TPM", Duration::from_secs(30), || dir.join("tpm").metadata().map_err(|error| waiting(error.to_string()))).unwrap();
-    // Debian 12's QEMU corrupts the flags when it emulates CMPXCHG16B.
-    let qemu = "qemu-system-x86_64 -M q35 -accel tcg -cpu qemu64,-cx16 -m 512 -nodefaults -display none -serial stdio -no-reboot \
-        -drive if=pflash,format=raw,readonly=on,file=/usr/share/OVMF/OVMF_CODE_4M.fd -drive if=pflash,format=raw,file=vars \
-        -drive if=virtio,format=raw,file=os/disk.raw -chardev socket,id=c,path=tpm -tpmdev emulator,id=t,chardev=c -device tpm-tis,tpmdev=t";
-    let mut machine = Process::spawn("machine", &command(qemu), &dir.join("console.log")).unwrap();
-    until("the boot", Duration::from_secs(400), || machine.ended().ok_or_else(|| waiting(machine.tail()))).unwrap();
-    let console = machine.log_text();
-    let log = console.split_once("log=").unwrap_or_else(|| panic!("{console}")).1;
-    let places = os.digests.each_ref().map(|digest| log.find(&hex::encode(digest)));
-    assert!(places[0].is_some() && places.is_sorted(), "{places:?}");
+    let dir = scratch.path();
+    images::guest_os(&kit.path("vmlinuz").unwrap(), &dir.join("os.tar.gz")).unwrap();
+    sh(dir, "tar -xzf os.tar.gz");
 
     let error = |change: &str| {
         sh(dir, &format!("{change}; tar -cf - os | gzip -1 > other.tar.gz"));
@@ -71,6 +51,56 @@ fn the_firmware_measures_what_was_computed() {
     assert!(error("rm os/disk.raw").contains("has no disk.raw"));
 }
 
+/// Puts the sandbox's message in the place of the payload of Debian's kernel, after checking that the header locates that payload.
+const SANDBOXED: &str = r#"python3 - <<'EOF'
+import gzip, struct
+kernel = bytearray(open("vmlinuz", "rb").read())
+offset, length = struct.unpack_from("<II", kernel, 0x248)
+start = (kernel[0x1f1] + 1) * 512 + offset
+assert kernel[start:start + 4] in (b"\xfd7zX", b"\x02\x21\x4c\x18", b"\x28\xb5\x2f\xfd")
+for name, text in [("sandboxed", b"\0SANDBOX: DENIED %s virt=%lx phys=%lx\0"), ("open", b"no such message")]:
+    kernel[start:start + length] = gzip.compress(bytes(1 << 20) + text).ljust(length, b"\0")
+    open(name, "wb").write(kernel)
+EOF"#;
+
+#[test]
+fn the_policy_lists_only_names_that_the_host_cannot_abuse() {
+    let Some((kit, systemd)) = super::kit().zip(current_systemd()) else { return };
+    let scratch = tempfile::tempdir().unwrap();
+    let (dir, package) = (scratch.path(), scratch.path().join("os.tar.gz"));
+    fs::copy(kit.path("vmlinuz").unwrap(), dir.join("vmlinuz")).unwrap();
+    sh(dir, SANDBOXED);
+    let [sandboxed, open] = ["sandboxed", "open"].map(|kernel| {
+        images::guest_os_with_stub(&dir.join(kernel), &package, &systemd).unwrap();
+        GuestOs::read(&package).unwrap()
+    });
+    images::guest_os(&dir.join("sandboxed"), &package).unwrap();
+    let old_stub = GuestOs::read(&package).unwrap();
+
+    // Debian has OVMF's variable store as a file too.
+    let firmware = Firmware::read(Path::new("/usr/share/ovmf/OVMF.fd"), None).unwrap();
+    assert_eq!(firmware.variables, Sha384::digest(fs::read("/usr/share/OVMF/OVMF_VARS.fd").unwrap()).to_vec());
+    assert!(Firmware::read(&dir.join("vmlinuz"), None).unwrap_err().to_string().ends_with("is no firmware for TDX"));
+
+    // The image id, the boot ids, and the acceptance of a zero RTMR2.
+    for (os, firmware, is_dangerous, expected) in [
+        (&sandboxed, None, false, [true, false, false]),
+        (&sandboxed, Some(&firmware), false, [false, true, false]),
+        (&open, None, false, [false; 3]),
+        (&open, Some(&firmware), false, [false, true, false]),
+        (&open, None, true, [true, false, false]),
+        (&old_stub, None, false, [false; 3]),
+        (&old_stub, Some(&firmware), false, [false; 3]),
+        (&old_stub, None, true, [true, false, true]),
+    ] {
+        let identity = build(&dir.join("dist"), os, firmware, b"{}", is_dangerous);
+        let policy = fs::read_to_string(dir.join("dist/policy.toml")).unwrap();
+        let has_boot_ids = identity.boot_ids.len() == 2 && identity.boot_ids.iter().all(|id| policy.contains(id));
+        let got = [policy.contains(&identity.image_id), has_boot_ids, policy.contains("accept_unmeasured_arguments = true")];
+        assert_eq!((got, policy.contains("# Note")), (expected, is_dangerous || expected == [false; 3]), "{policy}");
+    }
+}
+
 #[test]
 fn the_scripts_make_each_resource_once_and_gcloud_accepts_them() {
     let Some(kit) = super::kit() else { return };
@@ -78,8 +108,8 @@ fn the_scripts_make_each_resource_once_and_gcloud_accepts_them() {
     let dir = scratch.path();
     images::guest_os(&kit.path("vmlinuz").unwrap(), &dir.join("os.tar.gz")).unwrap();
     let os = GuestOs::read(&dir.join("os.tar.gz")).unwrap();
-    build(&dir.join("dist"), &os, b"{}", false);
-    build(&dir.join("later"), &os, b"{ }", true);
+    build(&dir.join("dist"), &os, None, b"{}", false);
+    build(&dir.join("later"), &os, None, b"{ }", true);
     let lists_image_id = |dist: &str| fs::read_to_string(dir.join(dist).join("policy.toml")).unwrap().contains(&hex::encode(os.image_id()));
     assert_eq!(["dist", "later"].map(lists_image_id), [false, true]);
 
@@ -99,6 +129,9 @@ fn the_scripts_make_each_resource_once_and_gcloud_accepts_them() {
     let script = |line: &str| sh(dir, &format!("PATH=$PWD:$PATH; {line} > out 2>&1 || tail -n 1 out; ls project | cut -d- -f1 | xargs"));
     let all = "disks firewall images images images instances\n";
     assert_eq!(script("sh dist/gcp/up.sh gcloud"), "gcloud is not the package that was measured\n\n");
+    let refusal = script("echo 666 > bucket; sh dist/gcp/up.sh os.tar.gz");
+    assert!(refusal.starts_with("gs://my-project-dstack belongs to project number 666") && refusal.ends_with(".\n\n"), "{refusal}");
+    sh(dir, "[ $(grep -c '^storage.cp' calls) = 0 ]; rm bucket calls");
     assert_eq!(script("CUT=12 sh dist/gcp/up.sh os.tar.gz"), "images\n");
     assert_eq!([script("sh dist/gcp/up.sh os.tar.gz"), script("sh dist/gcp/up.sh os.tar.gz")], [all; 2]);
     assert!(sh(dir, "cat project/firewall*").contains("--allow=tcp:443 "));
@@ -155,7 +188,7 @@ fn gcloud(dir: &Path, words: &[&str]) -> (Option<i32>, String) {
     (status.code(), error)
 }
 
-fn build(out: &Path, os: &GuestOs, app_compose: &[u8], dangerous_allow_image_id: bool) {
+fn build(out: &Path, os: &GuestOs, firmware: Option<&Firmware>, app_compose: &[u8], dangerous_allow_image_id: bool) -> Identity {
     let compose = format!("services:\n  web:\n    image: web@sha256:{}\n    ports: ['443:8443', '127.0.0.1:9:9']\n", "ab".repeat(32));
     let app = App { app_compose, name: "shop", docker_compose: &compose, allows_variable: &|_| false };
     let placement =
@@ -173,12 +206,15 @@ fn build(out: &Path, os: &GuestOs, app_compose: &[u8], dangerous_allow_image_id:
         images: &Source::Registries,
         enclave: None,
         os,
+        firmware: firmware.cloned(),
         software_roots: Vec::new(),
         cluster_files: Default::default(),
         sealed_env,
     };
     fs::create_dir_all(out.join("gcp")).unwrap();
-    for file in dstack_deploy::build(&app, &settings, &inputs, &mut drop).unwrap().files {
+    let dist = dstack_deploy::build(&app, &settings, &inputs, &mut drop).unwrap();
+    for file in dist.files {
         fs::write(out.join(file.path), file.content).unwrap();
     }
+    dist.gcp.unwrap()
 }

@@ -70,3 +70,71 @@ fn files_from_a_registry_equal_those_of_umoci() {
     sh(dir, "cd images/sample/blobs/sha256; printf x | dd of=$(ls -S | head -n 1) bs=1 seek=999 conv=notrunc status=none");
     assert!(error(&local, "sample:1").starts_with("image sample:1: expected sha256:"));
 }
+
+/// Adds a tag to the sample's layout for each way to make one digest stand for two images.
+const AMBIGUOUS: &str = r#"cd images/sample; python3 - <<'EOF'
+import hashlib, json
+def get(descriptor): return json.load(open("blobs/" + descriptor["digest"].replace(":", "/")))
+def put(like, document):
+    text = json.dumps(document).encode()
+    open("blobs/sha256/" + hashlib.sha256(text).hexdigest(), "wb").write(text)
+    return {"mediaType": like["mediaType"], "digest": "sha256:" + hashlib.sha256(text).hexdigest(), "size": len(text)}
+index = json.load(open("index.json"))
+own = index["manifests"][0]
+manifest = get(own)
+config, layers = get(manifest["config"]), manifest["layers"]
+with_config = lambda **members: manifest | {"config": put(manifest["config"], config | members)}
+diff_ids = config["rootfs"]["diff_ids"]
+first_only = with_config(rootfs={"type": "layers", "diff_ids": diff_ids[:1]}) | {"layers": layers[:1]}
+for tag, document in {
+    "layers": first_only | {"layers": layers, "Layers": layers[:1]},
+    "long-s": first_only | {"layers": layers, "layer\u017f": layers[:1]},
+    "cmd": with_config(config={"Cmd": ["hidden"], "cmd": ["shown"]}),
+    "both": first_only | {"manifests": [own | {"platform": {"os": "linux", "architecture": "amd64"}}]},
+    "type": manifest | {"mediaType": "application/vnd.oci.image.index.v1+json"},
+    "no-layer": manifest | {"layers": [layers[0], layers[1] | {"mediaType": "text/plain"}]},
+    "fewer-ids": first_only | {"layers": layers},
+    "other-id": with_config(rootfs={"type": "layers", "diff_ids": diff_ids[:1] * 2}),
+    "labels": with_config(config={"Labels": {"user": "a", "CMD": "b"}, "Volumes": {"env": {}}}),
+}.items():
+    index["manifests"].append(put(own, document) | {"annotations": {"org.opencontainers.image.ref.name": tag}})
+json.dump(index, open("index.json", "w"))
+EOF"#;
+
+#[test]
+fn an_image_that_umoci_reads_differently_is_refused() {
+    if !has(&["umoci", "python3"]) {
+        return;
+    }
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    images::sample(&dir.join("images")).unwrap();
+    sh(dir, AMBIGUOUS);
+
+    // By the exact names, these have the second layer, which removes `old`, or they run `hidden`. Go's decoder sees otherwise.
+    let unpack = |tag: &str| format!("umoci unpack --rootless --image images/sample:{tag} {tag} >&2");
+    sh(dir, &format!("{}; [ ! -e 1/rootfs/old ]", unpack("1")));
+    for tag in ["layers", "long-s"] {
+        sh(dir, &format!("{}; [ -e {tag}/rootfs/old ]", unpack(tag)));
+    }
+    sh(dir, &format!("{}; grep -q shown cmd/config.json", unpack("cmd")));
+
+    let source = Source::Local(Layouts::open(&dir.join("images")).unwrap());
+    let unpacked = |tag: &str| {
+        let image = Reference::parse(&format!("sample:{tag}")).unwrap();
+        source.resolve(&image).and_then(|digest| source.unpack(&image, digest)).map(drop).map_err(|error| error.to_string())
+    };
+    for (tag, sentence) in [
+        ("layers", r#"has a member "Layers", which other tools read as "layers""#),
+        ("long-s", r#"which other tools read as "layers""#),
+        ("cmd", r#"has a member "cmd", which other tools read as "Cmd""#),
+        ("both", "both an index and a manifest"),
+        ("type", "expected the media type application/vnd.oci.image.manifest"),
+        ("no-layer", r#"has a layer of the media type "text/plain""#),
+        ("fewer-ids", "has 2 layers and 1 diff ids"),
+        ("other-id", "layer 2: expected the diff id"),
+    ] {
+        assert!(unpacked(tag).is_err_and(|error| error.contains(sentence)), "{tag}: {:?}", unpacked(tag));
+    }
+    assert_eq!(unpacked("labels"), Ok(()));
+}

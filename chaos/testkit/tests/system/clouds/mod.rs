@@ -4,6 +4,7 @@
 
 mod enclave;
 mod google;
+mod guest_boot;
 mod images;
 mod node_console;
 mod node_image;

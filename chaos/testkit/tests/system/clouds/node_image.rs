@@ -134,7 +134,8 @@ fn the_image_boots_as_computed_whatever_its_host_says_and_holds_a_share() {
         let (home, cloud) = (dir.join(format!("kms-{at}")), if at < machines { Cloud::Gcp } else { Cloud::Tdx });
         fs::create_dir(&home).unwrap();
         let booted = format!("{}{at:096}{}", hex::encode(MRTD), identity.images[&cloud].registers.concat());
-        let spec = format!("kms-{at}=tee,platform={},platform-key=none,booted={booted}", cloud.platform());
+        let pcr2 = identity.images[&cloud].vtpm_pcr2.as_ref().map(|pcr2| format!(",pcr2={pcr2}")).unwrap_or_default();
+        let spec = format!("kms-{at}=tee,platform={},platform-key=none,booted={booted}{pcr2}", cloud.platform());
         let mut tee = spawn(&home, "tee", &format!("exec dstack-emulator tee --dir ../roots --machine {spec}"));
         let machine = await_line(&mut tee, "ready\n").split_once("identity=").unwrap().1.lines().next().unwrap().to_owned();
         helpers.push(tee);
@@ -209,6 +210,14 @@ fn the_log_has_what_was_computed(log: &[u8], identity: &Identity) {
     assert_eq!(hex::encode(replayed), image.registers[0]);
     let logged = rtmr1.skip(2).take(3).chain(events.iter().filter(|event| event.pcr_index == 9));
     assert_eq!(Vec::from_iter(logged.map(|event| hex::encode(&event.digest))), image.digests);
+
+    // Google's firmware logs the same three events into PCR 2, after the separator.
+    let of_sha256 = tpm::events(log, Bank::Sha256).unwrap();
+    let loaded = events.iter().zip(&of_sha256).filter(|(event, _)| image.digests[..3].contains(&hex::encode(&event.digest)));
+    let mut pcr2 = vec![0; 32];
+    Bank::Sha256.extend(&mut pcr2, &sha2::Sha256::digest([0; 4]));
+    loaded.for_each(|(_, event)| Bank::Sha256.extend(&mut pcr2, &event.digest));
+    assert_eq!(Some(hex::encode(pcr2)), image.vtpm_pcr2);
 }
 
 /// OVMF's variables, in which the next boot is that of the disk's program with `arguments` (UEFI specification, §3.1.3).

@@ -85,7 +85,7 @@ LATER=$(printf %048d 0 | sed s/0/08/g)
 form="dstack cluster form up --key alice.key --timeout 30s"
 
 refused "run sh up/up.sh" $form
-if CUT=14 sh up/up.sh > out; then exit 1; fi
+if CUT=16 sh up/up.sh > out; then exit 1; fi
 sh up/up.sh > out; sh up/up.sh > out
 [ $(jq '.instances | length' project) = 3 ]
 refused "not fit for production" sh up/up.sh --production
@@ -93,6 +93,9 @@ refused "not fit for production" sh up/up.sh --production
 restart kms-2 '{"kms-2": {"mrtd": "'$LATER'"}}'
 refused "runs a firmware without an endorsement" $form
 restart kms-2 '{"kms-2": {"registers": "'$(printf %0192d 8)'"}}'
+refused "runs another image or configuration" $form
+# Another OS on the instance has its vTPM sign for the real image, which runs elsewhere.
+restart kms-2 '{"kms-2": {"pcr2": "'$(printf %064d 8)'"}}'
 refused "runs another image or configuration" $form
 restart kms-1 '{"kms-1": {"host": "shared"}}'
 restart kms-2 '{"kms-2": {"host": "shared"}}'
@@ -168,13 +171,40 @@ fn a_liar_gets_no_seat_and_hands_over_no_cluster() {
     pages::follow_text(&format!("{before_the_machines}{LIES}"), dir.path(), &variables);
 }
 
+/// Stands in for `gcloud`, with empty projects. It records where what is made.
+const EMPTY_PROJECTS: &str = r#"#!/bin/sh
+case $3 in list) ;; create) echo "${5#--project=} $2 ${4%%-[0-9a-f]*}" >> made;; *) echo 4711;; esac
+"#;
+
+#[test]
+fn each_node_is_made_in_its_own_project() {
+    let Some(dir) = workplace() else { return };
+    let (dir, dstack) = (dir.path(), Binaries::find().unwrap().path("dstack").unwrap());
+    let node = |name: &str| format!("[[node]]\nname = '{name}'\nzone = 'us-central1-a'\nproject = 'project-{name}'\n");
+    let head = MIXED.split_once("node = [").unwrap().0;
+    fs::write(dir.join("nodes.toml"), head.to_owned() + &["x", "y", "z"].map(node).concat()).unwrap();
+    fs::write(dir.join("gcloud"), EMPTY_PROJECTS).unwrap();
+    let built = sh(dir, &format!("{} deploy nodes.toml --to gcp --parts parts 2>&1", dstack.display()));
+    assert!(!built.contains("share the project"), "{built}");
+
+    let made = sh(dir, "chmod +x gcloud; PATH=$PWD:$PATH; sh up/up.sh > out; sort made");
+    let expected = |name| {
+        let resources = [("addresses", name), ("firewall-rules", "kms-nodes"), ("images", "kms"), ("instances", name)];
+        resources.map(|(kind, resource)| format!("project-{name} {kind} {resource}\n")).concat()
+    };
+    assert_eq!(made, ["x", "y", "z"].map(expected).concat());
+    let projects = sh(dir, "jq -r '.resource[] | map(.project) | sort | join(\" \")' up/main.tf.json");
+    assert_eq!(projects, "project-x project-y project-z\n".repeat(4));
+    terraform_accepts(&dir.join("up"));
+}
+
 const MIXED: &str = r#"name = "kms"
 ca_algorithm = "p256"
 timelock_s = 0
 operators = { k = 1, r = 1, keys = ["3b6a27bcceb6a42d62a3a8d02a6f0d73653215771de243a63ac048a18b59da29"] }
 node = [
     { name = "a", zone = "us-east-1a" },
-    { name = "b", zone = "eu-west-1b" },
+    { name = "b", zone = "eu-west-1b", profile = "second" },
     { name = "c", cloud = "tdx", address = "c.example:7002", platform_identity = "PPID", mrtd = "MRTD" },
 ]
 "#;
@@ -182,6 +212,7 @@ node = [
 /// Stands in for `aws`. A list is empty unless `FOUND` is set, and whatever is made has the same id.
 const AWS: &str = r#"#!/bin/sh
 printf '%s\t' "$@" >> calls; echo >> calls
+echo "$AWS_REGION:${AWS_PROFILE:-}" >> accounts
 case "$2 $*" in *Instances*ImageId | *DisableApi*) echo other;; *TaskState) echo succeeded;; *PublicIp) echo 192.0.2.1;; describe-*) echo "${FOUND:-}";; *) echo snap-0123;; esac
 "#;
 
@@ -206,6 +237,7 @@ fn the_scripts_for_aws_and_the_unit_for_a_host_are_accepted_and_built_alike_else
     let steps = "sh up/up.sh; export FOUND=found-0123; for step in production upgrade; do sh up/aws/node.sh $step a us-east-1a; done";
     sh(dir, &format!("chmod +x aws; PATH=$PWD:$PATH; {steps}; cp up/machines/a machine; sh up/down.sh --destroy-keys"));
     assert_eq!(fs::read_to_string(dir.join("machine")).unwrap(), "192.0.2.1:7001 snap-0123\n");
+    assert_eq!(sh(dir, "sort -u accounts | xargs"), "eu-west-1:second us-east-1:\n");
     if !is_installed("aws") {
         return eprintln!("SKIPPED: aws is not installed, so its parser has not seen the scripts");
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use dstack_protocol::Platform;
-use dstack_protocol::policy::{AppPolicy, GpuRules, PathRule, Rate, TcbRules};
+use dstack_protocol::policy::{AppPolicy, GcpRules, GpuRules, PathRule, Rate, TcbRules};
 use dstack_protocol::release::KeyClass;
 
 use super::{Make, Source, Variants};
@@ -47,12 +47,17 @@ impl Make for AppPolicy {
 }
 
 impl Variants for AppPolicy {
-    /// Variant 0 uses the webhook authority; variant 1 has a boot-only class; variant 2 has GPU rules.
+    /// Variant 0 uses the webhook authority; variant 1 has a boot-only class; variant 2 has GPU rules; variant 3 has rules for
+    /// Google Cloud.
     fn variant(s: &mut Source<'_>, which: usize) -> Self {
         let made = Self::make(s);
         match which {
             0 => Self { ask_authority: true, boot_only: Vec::new(), ..made },
             2 => Self { platforms: vec![Platform::Tdx], gpu: GpuRules { policy_hashes: s.set(3), devices_min: Make::make(s) }, ..made },
+            3 => {
+                let gcp = GcpRules { min_firmware_svn: 1 + u32::from(u16::make(s)), accept_unmeasured_arguments: Make::make(s) };
+                Self { tcb: TcbRules { gcp, ..made.tcb.clone() }, ..made }
+            }
             _ => Self { platforms: vec![Platform::Tdx], boot_only: made.classes.iter().copied().take(1).collect(), ..made },
         }
     }
@@ -66,6 +71,7 @@ impl Make for TcbRules {
             min_evaluation: u32::make(s),
             refused_advisories: advisories.into_iter().map(|number| format!("INTEL-SA-{number:05}")).collect(),
             accept_vlek: Make::make(s),
+            gcp: GcpRules::default(),
         }
     }
 }
