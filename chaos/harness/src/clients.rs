@@ -159,8 +159,7 @@ impl App {
             allow_legacy: true,
             ..genesis::policy(hex::FromHex::from_hex(&measured.compose_hash)?, dstack_emulator::guest_image())
         };
-        let seed = std::fs::read_to_string(&cluster.operators.first().context("no operator")?.key)?;
-        let operator = SigningKey::from_bytes(&hex::FromHex::from_hex(seed.trim())?);
+        let operator = SigningKey::from_bytes(&cluster.operators.first().context("no operator")?.seed()?);
         let root_ca = guest.client(&cluster.kms_urls()).root_ca().await?.context("the pin has no root CA")?.pem;
         Ok(Self { root_ca, client: guest.client_with(&cluster.kms_urls(), settings), guest, nodes, policy, operator, recorder })
     }

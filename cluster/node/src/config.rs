@@ -290,7 +290,7 @@ pub(crate) struct Config {
     pub(crate) device: String,
     /// Software roots trusted; the genesis document must name them too.
     pub(crate) software_roots: Vec<PathBuf>,
-    /// Whether this start may give up the seat's earlier share. It is a flag only, because a file would consent at every start.
+    /// Whether this start may give up the seat's earlier share. It is no key of the file, which would consent at every start.
     pub(crate) accept_share_loss: bool,
     pub(crate) engine: EngineKind,
     pub(crate) log_format: LogFormat,

@@ -29,6 +29,10 @@ type KeptAttestation = (Instant, Vec<u8>);
 pub(crate) struct Services {
     pub(crate) member: Arc<Member>,
     pub(crate) region: Option<String>,
+    /// When this process began.
+    pub(crate) started: dstack_protocol::UnixMillis,
+    /// Whether an earlier process used this data folder, and could not seal its share.
+    pub(crate) follows_unsealed: bool,
     pub(crate) quorum: Quorum,
     pub(crate) trust: Trust,
     /// The last genesis attestation of each root, encoded.

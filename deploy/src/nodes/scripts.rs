@@ -69,7 +69,7 @@ fn resources(deployment: &Deployment, build: &str) -> OutputFile {
         let mut instance = terraform::instance(node, zone, &deployment.gcp.machine_type, name, &format!("{name}-{build}"));
         let address = format!("${{google_compute_address.{node}.address}}");
         instance.extend([
-            ("labels".to_owned(), json!({"dstack-build": build, "dstack-stage": "trial"})),
+            ("labels".to_owned(), json!({"dstack-cluster": name, "dstack-build": build, "dstack-stage": "trial"})),
             ("network_interface".to_owned(), json!({"network": "default", "nic_type": "GVNIC", "access_config": {"nat_ip": address}})),
             ("lifecycle".to_owned(), json!({"prevent_destroy": true, "ignore_changes": "all"})),
         ]);

@@ -34,6 +34,8 @@ pub fn emulated_guests(kind: MachineKind) -> Vec<String> {
     [vec!["--boot-only".to_owned(), "none".to_owned()], image].concat()
 }
 
+const ACCEPTED: [&str; 2] = ["--accept", "separate-app"];
+
 impl Cluster {
     /// Measures a docker-compose file with this cluster's pin in it. Fails before [`Cluster::init`].
     pub fn measure(&self, name: &str, docker_compose: &Path, kind: MachineKind) -> Result<App, ClusterError> {
@@ -58,7 +60,8 @@ impl Cluster {
     pub fn register(&self, app: &App, compose_hashes: &[&str]) -> Result<String, ClusterError> {
         let mut command = self.policy("propose")?;
         command.args(["--app-id", &app.app_id, "--name", &app.name, "--platform", app.kind.name()]);
-        command.args(emulated_guests(app.kind));
+        // The caller names the id, and may give several apps one name.
+        command.args(emulated_guests(app.kind)).args(ACCEPTED);
         command.args(["--path", "prefix:", "--compose-hash", &compose_hashes.join(",")]);
         if self.dstack_urls().is_empty() {
             command.args(["--class", "disk,env,k256,custom"]);
@@ -75,7 +78,7 @@ impl Cluster {
         for operator in self.operators.iter().skip(1) {
             if value(&out, "state")? == "pending" {
                 let approve = ["policy", "approve", &value(&out, "action")?, "--yes", "--genesis"];
-                out = run(self.dstack()?.args(approve).arg(self.genesis()).arg("--key").arg(&operator.key))?;
+                out = run(self.dstack()?.args(approve).arg(self.genesis()).arg("--key").arg(&operator.key).args(ACCEPTED))?;
             }
         }
         value(&out, "state")

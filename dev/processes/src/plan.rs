@@ -20,6 +20,15 @@ pub struct Operator {
     pub public_key: String,
 }
 
+impl Operator {
+    /// The secret key, for tests that sign by themselves.
+    pub fn seed(&self) -> Result<[u8; 32], ClusterError> {
+        let text = std::fs::read_to_string(&self.key).map_err(|error| ClusterError::file(&self.key, error))?;
+        let digits = text.rsplit(':').next().unwrap_or_default().trim();
+        hex::FromHex::from_hex(digits).map_err(|error: hex::FromHexError| ClusterError::file(&self.key, error))
+    }
+}
+
 /// Makes the operators' keys.
 pub(crate) fn operators(binaries: &Binaries, dir: &Path, count: u8) -> Result<Vec<Operator>, ClusterError> {
     let make = |number: u8| {

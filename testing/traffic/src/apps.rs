@@ -29,8 +29,7 @@ pub fn app_id(index: usize) -> AppId {
 
 /// Registers the apps with these numbers by proposals that carry all approvals, many at a time. `guest` only verifies the nodes.
 pub fn register(cluster: &mut Cluster, guest: &Workload, numbers: Range<usize>, name: fn(usize) -> String) {
-    let seed = |file| hex::decode(std::fs::read_to_string(file).unwrap().trim()).unwrap().try_into().unwrap();
-    let operators: Vec<SigningKey> = cluster.operators.iter().map(|operator| SigningKey::from_bytes(&seed(&operator.key))).collect();
+    let operators: Vec<SigningKey> = cluster.operators.iter().map(|operator| SigningKey::from_bytes(&operator.seed().unwrap())).collect();
     let (numbers, began) = (Mutex::new(numbers), Instant::now());
     let proposal = |index: usize| {
         let action = Action {

@@ -3,6 +3,7 @@
 //! Never: hashes anything but the exact bytes that are deployed.
 
 pub(crate) mod activity;
+mod add_version;
 pub(crate) mod document;
 mod list;
 pub(crate) mod lock;
@@ -26,6 +27,9 @@ pub(crate) enum Command {
     /// Write the digest behind each image tag of a compose file.
     #[command(after_help = lock::HELP)]
     Lock(lock::Arguments),
+    /// Allow a new version of a registered app, which keeps its id and its keys.
+    #[command(after_help = add_version::HELP)]
+    AddVersion(add_version::Arguments),
     /// List the registered apps, with their releases and refusals of the last hour.
     #[command(after_help = list::HELP)]
     List(list::Arguments),
@@ -36,7 +40,7 @@ pub(crate) enum Command {
 
 const HELP: &str = "Given a docker-compose YAML file, this writes app-compose.json to the current folder or to --out (sorted keys, compact,
 manifest_version 2). Given an app-compose.json, it hashes the bytes unchanged. app_id is the first 20 bytes of
-the compose hash.
+the compose hash, and counts for a first version only: see `dstack app add-version`.
 
 The host chooses the KMS that a guest contacts at boot, so the file must pin the KMS: --pin writes
 `dstack_kms` for guests of this project and `key_provider_id` for dstack's own. Without a pin the host can
@@ -71,6 +75,7 @@ pub(crate) fn run(command: Command) -> CommandResult {
     let measure = match command {
         Command::Measure(measure) => measure,
         Command::Lock(arguments) => return lock::run(&arguments),
+        Command::AddVersion(arguments) => return add_version::run(&arguments),
         Command::List(arguments) => return list::run(&arguments),
         Command::Show(arguments) => return show::run(&arguments),
     };

@@ -2,6 +2,8 @@
 //!
 //! Each error message states the expected form.
 
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use dstack_protocol::{AppId, Platform, TcbStatus, UnixMillis};
@@ -38,11 +40,44 @@ pub(crate) fn hex_bytes(text: &str) -> Result<Vec<u8>, String> {
     }
 }
 
-/// `host:port` or `https://host:port`.
+/// `host:port` or `https://host:port`, in the one spelling in which addresses are stored and compared.
 pub(crate) fn address(text: &str) -> Result<String, String> {
     let address = text.strip_prefix("https://").unwrap_or(text).trim_end_matches('/');
-    let fits = address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
-    if fits { Ok(address.to_owned()) } else { Err(format!("want host:port, got {text}")) }
+    let (host, port) = address.rsplit_once(':').ok_or("want host:port")?;
+    let port: NonZeroU16 = port.parse().map_err(|_| "want host:port with a port from 1 to 65535")?;
+    let ip = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(inner) => inner.parse().map(IpAddr::V6),
+        None => host.parse().map(IpAddr::V4),
+    };
+    match ip.map(|ip| ip.to_canonical()) {
+        Ok(ip) if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST => {
+            Err(format!("want an address at which other machines reach this one, and {ip} names no machine"))
+        }
+        Ok(ip) => Ok(SocketAddr::new(ip, port.get()).to_string()),
+        Err(_) => host_name(host).map(|name| format!("{name}:{port}")),
+    }
+}
+
+fn host_name(host: &str) -> Result<String, String> {
+    let name = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
+    let is_label = |label: &str| {
+        !label.is_empty() && !label.starts_with('-') && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    };
+    // Resolvers read `127.1`, `010.0.0.1` and `0x7f000001` as further spellings of an IP address.
+    let is_number = |label: &str| label.starts_with("0x") || label.bytes().all(|byte| byte.is_ascii_digit());
+    if name.split('.').all(is_label) && !name.split('.').all(is_number) {
+        return Ok(name);
+    }
+    Err("want host:port, where the host is a DNS name, an IPv4 address, or an IPv6 address in brackets".to_owned())
+}
+
+/// Whether two addresses are spellings of one. No name is resolved, because the nodes may have another DNS than this machine.
+pub(crate) fn is_same_address(left: &str, right: &str) -> bool {
+    let canonical = |text: &str| {
+        let address = address(text).unwrap_or_else(|_| text.to_owned());
+        address.strip_prefix("localhost:").map_or_else(|| address.clone(), |port| format!("127.0.0.1:{port}"))
+    };
+    canonical(left) == canonical(right)
 }
 
 pub(crate) fn platform(text: &str) -> Result<Platform, String> {
@@ -137,6 +172,20 @@ mod tests {
         for text in ["", "2026", "2026-13-01T00:00:00Z", "2025-02-29T00:00:00Z", "2026-01-01 00:00:00Z", "2026-01-01T00:00:00+01:00"] {
             assert!(text == "2026" || time(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn an_address_has_one_spelling() {
+        for (text, normal) in
+            [("https://KMS-1.Example.:07001/", "kms-1.example:7001"), ("[0:0::1]:1", "[::1]:1"), ("[::ffff:10.0.0.1]:1", "10.0.0.1:1")]
+        {
+            assert_eq!(address(text).as_deref(), Ok(normal));
+        }
+        for text in ["a", "a:0", ":1", "http://a:1", "0.0.0.0:1", "[::]:1", "::1:1", "127.1:1", "010.0.0.1:1", "a b:1", "-oA=b:1", "a..b:1"]
+        {
+            assert!(address(text).is_err(), "{text}");
+        }
+        assert!(is_same_address("LOCALHOST:1", "127.0.0.1:1") && !is_same_address("a:1", "a:2"));
     }
 
     #[test]

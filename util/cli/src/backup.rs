@@ -126,7 +126,7 @@ async fn pull(arguments: &Pull, nodes: Nodes) -> CommandResult {
         return Ok(text + warning + "state=dry-run\n");
     }
     files::make_folder(&arguments.out)?;
-    files::replace_atomically(&path, &export.encode())?;
+    files::replace(&path, &export.encode())?;
     landmark::keep(folder, &seen)?;
     Ok(text + warning + "state=pulled\n")
 }

@@ -138,7 +138,7 @@ fn set(context: Context, path: &Path) -> CommandResult {
     }
     let text = toml::to_string(&context).map_err(|error| Failure::usage(error.to_string(), "give paths in UTF-8"))?;
     path.parent().map(files::make_folder).transpose()?;
-    files::replace_atomically(path, text.as_bytes())?;
+    files::replace(path, text.as_bytes())?;
     Ok(shown)
 }
 

@@ -1,7 +1,7 @@
-//! File access with size limits, private permissions for secrets, and no accidental overwriting.
+//! File access with size limits, private permissions for secrets, no accidental overwriting, and no half-written file.
 
 use std::fs::{File, OpenOptions};
-use std::io::{Read as _, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
@@ -43,28 +43,27 @@ pub(crate) fn read_secret(path: &Path, bytes_max: usize) -> Result<SecretBytes, 
 
 /// Writes a new file; refuses to replace one.
 pub(crate) fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
-    write_with_mode(path, bytes, 0o644)
+    write_whole(path, bytes, 0o644, link_new)
 }
 
 /// Writes a new file that only its owner may read.
 pub(crate) fn write_secret(path: &Path, bytes: &SecretBytes) -> Result<(), Failure> {
-    bytes.expose(|bytes| write_with_mode(path, bytes, 0o600))
+    bytes.expose(|bytes| write_whole(path, bytes, 0o600, link_new))
 }
 
-/// Writes a file, replacing what was there.
+/// Writes a file in place of what was there, unless that is a secret key.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
-    std::fs::write(path, bytes)
-        .map_err(|error| Failure::unable(format!("cannot write {}: {error}", path.display()), "check the folder and its permissions"))
-}
-
-/// As [`replace`], but a crash leaves the old content or the new one.
-pub(crate) fn replace_atomically(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
-    let temporary = path.with_added_extension(format!("{}.new", std::process::id()));
-    let written = File::create(&temporary).and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()));
-    written.and_then(|()| std::fs::rename(&temporary, path)).map_err(|error| {
-        let _may_not_exist = std::fs::remove_file(&temporary);
-        Failure::unable(format!("cannot write {}: {error}", path.display()), "check the folder and its permissions")
-    })
+    let old = std::fs::metadata(path).ok();
+    // A rename would put a file in the place of a pipe or a device, such as /dev/stdout.
+    if old.as_ref().is_some_and(|old| !old.is_file()) {
+        return std::fs::write(path, bytes).map_err(|error| unwritable(path, &error));
+    }
+    if holds_secret_key(path) {
+        let what = format!("{} holds a secret key, which would be lost", path.display());
+        return Err(Failure::usage(what, "name another file; no flag overwrites a key"));
+    }
+    let target = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    write_whole(&target, bytes, old.map_or(0o644, |old| old.mode() & 0o777), |draft, path| std::fs::rename(draft, path))
 }
 
 /// Creates a folder, unless it exists.
@@ -72,16 +71,49 @@ pub(crate) fn make_folder(path: &Path) -> Result<(), Failure> {
     std::fs::create_dir_all(path).map_err(|error| Failure::unable(format!("cannot make {}: {error}", path.display()), "check the path"))
 }
 
-fn write_with_mode(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Failure> {
-    let made = OpenOptions::new().write(true).create_new(true).mode(mode).open(path).and_then(|mut file| {
+/// Writes a draft beside `path`, and has `publish` give it its name. A full disk or a crash thus leaves no half file under that name.
+fn write_whole(path: &Path, bytes: &[u8], mode: u32, publish: fn(&Path, &Path) -> io::Result<()>) -> Result<(), Failure> {
+    let write = |draft: &Path| {
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(draft)?;
         file.write_all(bytes)?;
-        file.sync_all()
-    });
-    made.map_err(|error| {
-        let hint = match error.kind() {
-            std::io::ErrorKind::AlreadyExists => "name a new file; nothing is overwritten",
-            _ => "check the folder and its permissions",
-        };
-        Failure::unable(format!("cannot write {}: {error}", path.display()), hint)
-    })
+        file.sync_all()?;
+        publish(draft, path)
+    };
+    // A process id repeats in containers, and the draft of a killed process would then be in the way.
+    let unique = getrandom::u64().unwrap_or_else(|_| std::process::id().into());
+    let draft = path.with_added_extension(format!("{unique:x}.new"));
+    let written = write(&draft);
+    let _gone_after_a_rename = std::fs::remove_file(&draft);
+    written.map_err(|error| unwritable(path, &error))?;
+
+    // The new name survives a power cut only once its directory is flushed. Some file systems cannot do that.
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let _unsupported = File::open(directory).and_then(|directory| directory.sync_all());
+    Ok(())
+}
+
+/// Gives `draft` a name that no file has. FAT, as on a custodian's USB stick, has no hard links.
+fn link_new(draft: &Path, path: &Path) -> io::Result<()> {
+    match std::fs::hard_link(draft, path) {
+        Err(_) if path.symlink_metadata().is_err() => std::fs::rename(draft, path),
+        linked => linked,
+    }
+}
+
+/// Whether the file begins like the key file of an operator or a custodian.
+fn holds_secret_key(path: &Path) -> bool {
+    let marks = [crate::operator::SECRET_PREFIX, "DSTACK-CUSTODIAN-KEY-", "age-encryption.org/", "-----BEGIN AGE ENCRYPTED"];
+    let begins_with = |mark: &str| {
+        let mut beginning = vec![0; mark.len()];
+        File::open(path).and_then(|mut file| file.read_exact(&mut beginning)).is_ok() && beginning == mark.as_bytes()
+    };
+    marks.into_iter().any(begins_with)
+}
+
+fn unwritable(path: &Path, error: &io::Error) -> Failure {
+    let hint = match error.kind() {
+        io::ErrorKind::AlreadyExists => "name a new file; nothing is overwritten",
+        _ => "check the folder, its permissions and its free space",
+    };
+    Failure::unable(format!("cannot write {}: {error}", path.display()), hint)
 }

@@ -65,7 +65,7 @@ pub(crate) async fn remember_after(nodes: &Nodes, action: Option<&Action>) {
 
 /// Stores `seen`, unless the memory is as new. Fails if the two contradict each other.
 pub(crate) fn keep(folder: &ClusterFolder, seen: &Landmark) -> Result<(), Failure> {
-    if is_news(folder, seen)? { files::replace_atomically(&folder.dir.join(LANDMARK_FILE), &seen.encode()) } else { Ok(()) }
+    if is_news(folder, seen)? { files::replace(&folder.dir.join(LANDMARK_FILE), &seen.encode()) } else { Ok(()) }
 }
 
 /// The check of [`keep`].

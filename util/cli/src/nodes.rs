@@ -116,6 +116,8 @@ pub(crate) struct Answer {
 pub(crate) struct Nodes {
     pub(crate) folder: Arc<ClusterFolder>,
     pub(crate) addresses: Vec<String>,
+    /// Whether the command is to contact no node.
+    pub(crate) is_offline: bool,
     /// The addresses of `--node`.
     named: Vec<String>,
     dialer: ClientDialer,
@@ -144,7 +146,11 @@ impl Nodes {
 
     /// As [`Self::new`], but no node is contacted if the command `is_offline`.
     pub(crate) fn unless_offline(arguments: &NodeArguments, is_offline: bool) -> Result<Self, Failure> {
-        if is_offline { Self::undiscovered(arguments.genesis.folder()?, arguments) } else { Self::new(arguments) }
+        if is_offline {
+            Ok(Self { is_offline, ..Self::undiscovered(arguments.genesis.folder()?, arguments)? })
+        } else {
+            Self::new(arguments)
+        }
     }
 
     /// The client of the nodes that the folder lists.
@@ -174,7 +180,7 @@ impl Nodes {
         let clock = SystemClock::new();
         let dialer = ClientDialer::new(None, Arc::new(verifier), Arc::new(move || clock.now()))
             .map_err(|error| Failure::unable(error.to_string(), "report this"))?;
-        Ok(Self { folder, addresses, named: named.to_vec(), dialer, responsive: Mutex::default() })
+        Ok(Self { folder, addresses, is_offline: false, named: named.to_vec(), dialer, responsive: Mutex::default() })
     }
 
     pub(crate) async fn get(&self, address: &str, path: &str) -> Result<Answer, CallError> {

@@ -1,7 +1,11 @@
 //! `dstack operator`: Ed25519 keys of operators.
 //!
-//! Owns: the key file, and the confirmation before every signature.
+//! A key file begins with [`SECRET_PREFIX`], so that nobody takes its content for a public key. Files of earlier releases have the hex
+//! digits alone.
+//!
 //! Never: prints or copies a private key.
+
+pub(crate) mod proof;
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -19,11 +23,13 @@ use ed25519_dalek::{Signer as _, SigningKey};
 use crate::failure::{CommandResult, Failure};
 use crate::files;
 
+pub(crate) const SECRET_PREFIX: &str = "DSTACK-OPERATOR-SECRET-KEY-1:";
+
 #[derive(Subcommand)]
 pub(crate) enum Command {
     /// Generate a key and print its public key.
     #[command(
-        after_help = "Example: dstack operator keygen --out alice.key\nThe file holds the Ed25519 seed in hex, readable by its owner only. Keep it offline: `policy propose --sign-only`."
+        after_help = "Example: dstack operator keygen --out alice.key\nThe file holds the secret key, readable by its owner only. Keep it offline: `policy propose --sign-only`."
     )]
     Keygen {
         /// Key file to create.
@@ -36,26 +42,42 @@ pub(crate) enum Command {
         #[arg(long, env = crate::context::KEY_VARIABLE, hide_env_values = true)]
         key: PathBuf,
     },
+    /// Show a cluster's operators that you hold a key, before they add it.
+    #[command(after_help = proof::HELP)]
+    Prove(proof::Arguments),
 }
 
 pub(crate) fn run(command: Command) -> CommandResult {
     match command {
         Command::Keygen { out } => keygen(&out),
         Command::PublicKey { key } => OperatorKey::load(&key).map(|key| key.line()),
+        Command::Prove(arguments) => proof::run(&arguments),
     }
 }
 
 fn keygen(out: &Path) -> CommandResult {
     let seed = Secret::<32>::try_from_fn(|bytes| getrandom::fill(bytes))
         .map_err(|error| Failure::unable(format!("no randomness: {error}"), "see the operating system's log"))?;
-    let text = SecretBytes::try_from_fn(65, |text| {
-        let (digits, end) = text.split_at_mut(64);
+    let text = SecretBytes::try_from_fn(SECRET_PREFIX.len() + 65, |text| {
+        let (prefix, rest) = text.split_at_mut(SECRET_PREFIX.len());
+        let (digits, end) = rest.split_at_mut(64);
+        prefix.copy_from_slice(SECRET_PREFIX.as_bytes());
         end.fill(b'\n');
         seed.expose(|seed| hex::encode_to_slice(seed, digits))
     });
     let text = text.map_err(|error| Failure::unable(error.to_string(), "report this"))?;
     files::write_secret(out, &text)?;
     Ok(OperatorKey::of(&seed).line())
+}
+
+/// Parses an operator's public key. The error does not repeat a secret key.
+pub(crate) fn public_key(text: &str) -> Result<[u8; 32], String> {
+    if text.contains(SECRET_PREFIX) {
+        return Err("an operator key is the content of a SECRET key file; want what `dstack operator public-key` prints".to_owned());
+    }
+    let bytes = crate::args::hash(text).map_err(|why| format!("operator key {text}: {why}"))?;
+    let is_usable = ed25519_dalek::VerifyingKey::from_bytes(&bytes).is_ok_and(|key| !key.is_weak());
+    if is_usable { Ok(bytes) } else { Err(format!("operator key {text}: not an Ed25519 public key")) }
 }
 
 /// Advance confirmation of a signature.
@@ -102,7 +124,7 @@ impl OperatorKey {
     pub(crate) fn load(path: &Path) -> Result<Self, Failure> {
         let text = files::read_secret(path, 128)?;
         let seed = text.expose(|text| {
-            let digits = text.trim_ascii();
+            let digits = text.strip_prefix(SECRET_PREFIX.as_bytes()).unwrap_or(text).trim_ascii();
             Secret::<32>::try_from_fn(|seed| hex::decode_to_slice(digits, seed))
         });
         let bad = |_| Failure::unable(format!("{} is not an operator key", path.display()), "make one with `dstack operator keygen`");

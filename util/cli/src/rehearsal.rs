@@ -60,10 +60,10 @@ impl Rehearsal<'_> {
         }
         files::make_folder(out)?;
         for name in genesis.software_roots.iter().map(root_file) {
-            files::replace_atomically(&out.join(&name), &files::read(&self.real.dir.join(&name), ROOT_BYTES_MAX)?)?;
+            files::replace(&out.join(&name), &files::read(&self.real.dir.join(&name), ROOT_BYTES_MAX)?)?;
         }
-        files::replace_atomically(&out.join(COLLATERAL_FILE), self.collateral)?;
-        files::replace_atomically(&out.join(GENESIS_FILE), &genesis.encode())?;
+        files::replace(&out.join(COLLATERAL_FILE), self.collateral)?;
+        files::replace(&out.join(GENESIS_FILE), &genesis.encode())?;
         Ok(format!("{shown}cluster_id={}\nstate=planned\n", genesis.cluster_id()))
     }
 

@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use dstack_actors::ports::{Later, Peers};
-use dstack_member::known_seats::Known;
 use dstack_member::latency::{Latencies, measured};
 use dstack_member::ports::{HostAnswer, Network};
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire};
@@ -18,6 +17,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{Instrument as _, trace_span};
 
+use crate::tasks::address_overrides::Addresses;
+
 pub(crate) struct PeerNodes {
     own: Seat,
     dialer: PeerDialer,
@@ -29,32 +30,32 @@ pub(crate) struct PeerNodes {
 }
 
 impl PeerNodes {
-    pub(crate) fn new(own: Seat, dialer: PeerDialer, known: &Known, runtime: Handle) -> Arc<Self> {
+    pub(crate) fn new(own: Seat, dialer: PeerDialer, addresses: &Addresses, runtime: Handle) -> Arc<Self> {
         let peers = Self { own, dialer, raft: Arc::default(), clients: RwLock::default(), latencies: Arc::default(), runtime };
-        peers.connect_to(known);
+        peers.connect_to(addresses);
         Arc::new(peers)
     }
 
     /// Keeps the connections in step with the known seats.
-    pub(crate) async fn follow(self: Arc<Self>, mut known: watch::Receiver<Arc<Known>>) {
+    pub(crate) async fn follow(self: Arc<Self>, mut addresses: watch::Receiver<Addresses>) {
         loop {
-            let now = Arc::clone(&known.borrow_and_update());
+            let now = addresses.borrow_and_update().clone();
             self.connect_to(&now);
-            if known.changed().await.is_err() {
+            if addresses.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    fn connect_to(&self, known: &Known) {
+    fn connect_to(&self, addresses: &Addresses) {
         let mut clients = self.clients.write().unwrap_or_else(PoisonError::into_inner);
-        let is_gone = |seat: &Seat, (address, _): &mut (String, _)| known.grant(*seat).is_none_or(|grant| grant.address != *address);
+        let is_gone = |seat: &Seat, (address, _): &mut (String, _)| addresses.get(seat) != Some(address);
         clients.extract_if(.., is_gone).for_each(|(seat, _)| self.raft.remove(seat));
-        for grant in known.grants().iter().filter(|grant| grant.seat != self.own) {
-            clients.entry(grant.seat).or_insert_with(|| {
-                let expected = ExpectedPeer { seat: Some(grant.seat), node_key: None };
-                self.raft.set(grant.seat, self.dialer.peer(&grant.address, expected));
-                (grant.address.clone(), self.dialer.peer(&grant.address, expected))
+        for (&seat, address) in addresses.iter().filter(|(seat, _)| **seat != self.own) {
+            clients.entry(seat).or_insert_with(|| {
+                let expected = ExpectedPeer { seat: Some(seat), node_key: None };
+                self.raft.set(seat, self.dialer.peer(address, expected));
+                (address.clone(), self.dialer.peer(address, expected))
             });
         }
     }

@@ -382,15 +382,28 @@ async fn apps(
     Extension(peer): Extension<ClientPeer>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<AppsPage>, Refused> {
-    let after = match query.as_deref().map(|query| query.strip_prefix("after=").and_then(AppId::from_hex)) {
-        None => Bound::Unbounded,
-        Some(Some(app_id)) => Bound::Excluded(app_id),
-        Some(None) => return Err(Refusal::new(RefusalCode::Malformed, "after= and 20 bytes of hex", "another query").into()),
+    let malformed = || Refusal::new(RefusalCode::Malformed, "after= and 20 bytes of hex, or compose_hash= and 32", "another query");
+    let (after, compose_hash) = match query.as_deref().map(|query| query.split_once('=')) {
+        None => (Bound::Unbounded, None),
+        Some(Some(("after", app_id))) => (Bound::Excluded(AppId::from_hex(app_id).ok_or_else(malformed)?), None),
+        Some(Some(("compose_hash", hash))) => {
+            (Bound::Unbounded, Some(<[u8; 32] as hex::FromHex>::from_hex(hash).map_err(|_| malformed())?))
+        }
+        Some(_) => return Err(malformed().into()),
     };
     services.member.check_confirmed()?;
     services.reads.take(peer.address.ip(), (services.member.now)())?;
     let shown = read(&*services.member.log, |state| {
-        let rows = state.apps.range((after, Bound::Unbounded)).take(APPS_LISTED_MAX).map(|(app_id, row)| {
+        // Many apps share a policy, so each is decoded once.
+        let listing: Option<std::collections::BTreeSet<_>> = compose_hash.map(|wanted| {
+            let lists = |bytes: &[u8]| AppPolicy::decode(bytes).is_ok_and(|policy| policy.compose_hashes.contains(&wanted));
+            state.policies.iter().filter(|(_, blob)| lists(&blob.0)).map(|(hash, _)| *hash).collect()
+        });
+        let selected = || {
+            let apps = state.apps.range((after, Bound::Unbounded));
+            apps.filter(|(_, row)| listing.as_ref().is_none_or(|hashes| hashes.contains(&row.policy_hash)))
+        };
+        let rows = selected().take(APPS_LISTED_MAX).map(|(app_id, row)| {
             let object = Object::App(*app_id);
             AppRow {
                 app_id: hex::encode(app_id.0),
@@ -400,7 +413,7 @@ async fn apps(
                 revoked: state.governance.revoked.contains(&object),
             }
         });
-        let more = state.apps.range((after, Bound::Unbounded)).nth(APPS_LISTED_MAX).is_some();
+        let more = selected().nth(APPS_LISTED_MAX).is_some();
         AppsPage { apps: rows.collect(), more, registered: state.apps.len() }
     })?;
     Ok(Json(shown))

@@ -8,8 +8,8 @@ use dstack_actors::ports::read;
 use dstack_ledger::commands::{epochs, old_shares};
 use dstack_ledger::health::{self, Alarm, participant_name};
 use dstack_ledger::view;
-use dstack_protocol::NodeIndex;
 use dstack_protocol::state::State;
+use dstack_protocol::{NodeIndex, RootTag};
 use serde_json::{Value, json};
 
 use crate::services::Services;
@@ -17,6 +17,12 @@ use crate::services::Services;
 pub(super) fn margin(services: &Services) -> Option<i32> {
     let attendance = services.actors.attendance();
     read(&*services.member.log, |state| attendance.margin(state)).ok().flatten()
+}
+
+/// Whether this node had a share and has none now. A node that can seal may only not have opened its files yet.
+pub(super) fn is_gone(services: &Services) -> bool {
+    let has_none = services.actors.holder.shares().epochs_kept(RootTag::Prf).is_empty();
+    has_none && (services.follows_unsealed || services.actors.share_lost().is_some())
 }
 
 fn raised(services: &Services) -> Vec<Alarm> {

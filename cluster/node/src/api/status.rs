@@ -222,6 +222,8 @@ pub(crate) async fn json(services: &Services) -> Value {
         "peers": services.member.reachability.json(),
         "share": share.map(|share| json!({ "index": share.index.0, "generation": share.generation.0, "epoch": share.epoch.0 })),
         "share_lost": services.actors.share_lost(),
+        "share_gone": share_health::is_gone(services),
+        "started_ms": services.started.0,
         "role": share_health::role(services),
         "margin": share_health::margin(services),
         "alarms": share_health::alarms(services),

@@ -26,6 +26,7 @@ use crate::services::{Rejoining, Services};
 
 /// The device, keys and shares, which survive when a node sets its log aside.
 pub(super) struct Kept {
+    pub(super) started: dstack_protocol::UnixMillis,
     pub(super) identity: Identity,
     pub(super) shares: ShareHolderPool,
 }
@@ -85,6 +86,8 @@ pub(super) fn assemble(
     Arc::new(Services {
         member: Arc::clone(member),
         region: config.region.clone(),
+        started: kept.started,
+        follows_unsealed: kept.identity.key_file.follows_unsealed(),
         quorum: tokio::sync::Mutex::default(),
         trust: trust.clone(),
         genesis_attestations: tokio::sync::Mutex::default(),

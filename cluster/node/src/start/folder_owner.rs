@@ -12,7 +12,7 @@ use dstack_threshold::share_file::{FILE_BYTES, name_of};
 use crate::adapters::files::write_durably;
 use crate::start::identity::NODE_KEY_FILE;
 
-const FILE: &str = "owner";
+pub(super) const FILE: &str = "owner";
 
 /// Takes `data_dir` for this node, where nobody else has it.
 ///

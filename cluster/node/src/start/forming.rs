@@ -35,7 +35,7 @@ use crate::adapters::trust::Trust;
 use crate::api::responses::{Answer, Encoded};
 use crate::config::Config;
 
-const HANDOVER_FILE: &str = "handover.bin";
+pub(super) const HANDOVER_FILE: &str = "handover.bin";
 
 struct Waiting {
     config: Config,

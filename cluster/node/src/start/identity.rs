@@ -16,6 +16,7 @@ use dstack_tee::Device;
 use dstack_threshold::node_key::NodeKey;
 use dstack_threshold::share_file::{SealingKey, ShareName, nonce_of};
 
+use super::data_folder;
 use crate::adapters::files::{Sealer, fresh_nonce, move_aside, write_durably};
 use crate::config::Config;
 
@@ -52,6 +53,11 @@ impl KeyFile {
     /// Whether neither this process nor an earlier one in its folder has used a key.
     pub(crate) fn is_unused(&self) -> bool {
         self.is_first && self.written.lock().unwrap_or_else(PoisonError::into_inner).is_none()
+    }
+
+    /// Whether an earlier process in this folder had keys that could not be sealed, and so ended with it.
+    pub(crate) fn follows_unsealed(&self) -> bool {
+        !self.is_first && self.sealing.is_none()
     }
 
     pub(crate) fn write(&self, key: &NodeKey) -> anyhow::Result<()> {
@@ -141,9 +147,13 @@ fn node_key(config: &Config, cluster_id: &ClusterId, sealing: Option<&Sealer>) -
             tracing::warn!(reason = %error, path = ?aside, "the data folder was sealed by another image; this node joins with a new key");
             Ok((NodeKey::new(fresh()?), KeyFile { path, sealing, written: Mutex::default(), is_first }))
         }
+        Err(_) if data_folder::has_consent(data_dir) => {
+            data_folder::set_aside(data_dir)?;
+            Ok((NodeKey::new(fresh()?), KeyFile { path, sealing, written: Mutex::default(), is_first: true }))
+        }
         Err(error) => bail!(
-            "{}: {error}. This folder was written by other code or on another machine; start it there, or move it away to join with a new key and \
-             without a share (--accept-share-loss)",
+            "{}: {error}. This folder was written by other code or on another machine; start it there. To join with a new key and without a \
+             share, make the file accept-share-loss in it, or move it away and give --accept-share-loss",
             path.display()
         ),
     }

@@ -29,7 +29,7 @@ use super::check::{definition, wrong_machine};
 use super::exit_status::FatalError;
 use super::identity::Identity;
 use super::systemd::{self, NativeSocket};
-use super::{boot_record, forming, store};
+use super::{boot_record, data_folder, forming, store};
 use crate::activity::CountingVerifier;
 use crate::adapters::files::DataFolder;
 use crate::adapters::peers::PeerNodes;
@@ -39,7 +39,7 @@ use crate::config::Config;
 use crate::dstack::{By, Consent};
 use crate::services::Services;
 use crate::tasks::peer_addresses::PeerAddresses;
-use crate::tasks::roster_file;
+use crate::tasks::{address_overrides, roster_file};
 use crate::{api, dstack};
 
 /// Requests that may wait for the storage writer.
@@ -63,14 +63,20 @@ enum Ended {
 /// The node cannot start, or it stopped by itself ([`FatalError`]).
 pub(crate) async fn run(config: Config, socket: NativeSocket, metrics: Metrics, runtime: Handle) -> anyhow::Result<()> {
     let shutdown = Shutdown::on_signals().context("signals")?;
+    let started = SystemClock::new().now();
+    let _locked = data_folder::lock(&config.data_dir)?;
     boot_record::read_layout(&config.data_dir)?;
-    let Some(config) = forming::seated(config, &shutdown).await? else { return Ok(()) };
+    let Some(mut config) = forming::seated(config, &shutdown).await? else { return Ok(()) };
     let definition = definition(&config)?;
     let identity = {
         let (config, lineage_id) = (config.clone(), definition.lineage_id());
         tokio::task::spawn_blocking(move || Identity::open(&config, &lineage_id)).await.context("device thread")??
     };
-    let kept = Kept { identity, shares: ShareHolderPool::start(threads(), 1024, *definition.cluster_id()) };
+    if data_folder::has_consent(&config.data_dir) {
+        data_folder::use_consent(&config.data_dir)?;
+        config.accept_share_loss = true;
+    }
+    let kept = Kept { started, identity, shares: ShareHolderPool::start(threads(), 1024, *definition.cluster_id()) };
     let mut last_store = None;
     loop {
         let error = match live(&config, &socket, &definition, &kept, &mut last_store, metrics.clone(), runtime.clone(), &shutdown).await {
@@ -153,7 +159,8 @@ async fn live(
                     .map_err(|refusal| refusal.to_string())
             })
         });
-    let peers = PeerNodes::new(config.seat, dialer, &trust.known.get(), runtime.clone());
+    let (addresses, following_addresses) = address_overrides::follow(&config.genesis, trust.known.watch());
+    let peers = PeerNodes::new(config.seat, dialer, &addresses.borrow(), runtime.clone());
 
     let node_key = identity.node_key.public();
     let (store, audit, disk) = store::open(config, identity.record_key.clone(), node_key, last_store).await?;
@@ -206,7 +213,7 @@ async fn live(
         client_router: api::native::router(Arc::clone(&services)),
     };
     let server = Server::from_listener(socket.listen().await.context("listener")?, setup).context("listener")?;
-    let peer_addresses = PeerAddresses::new(BTreeMap::new(), system_lookup()).follow(config.seat, trust.known.watch(), server.handle());
+    let peer_addresses = PeerAddresses::new(BTreeMap::new(), system_lookup()).follow(config.seat, addresses.clone(), server.handle());
     let admin_server = PlainServer::bind(config.admin_listen, PlainLimits::default()).await.context("admin listener")?;
     info!(listen = %config.listen, admin_listen = %config.admin_listen, "listening");
     let serving = runtime.spawn(server.run(stop.clone()));
@@ -258,7 +265,8 @@ async fn live(
     tasks.spawn_on(joining, &runtime);
     tasks.spawn_on(peer_addresses, &runtime);
     tasks.spawn_on(trim_heap(Arc::clone(&services.actors.holder)), &runtime);
-    tasks.spawn_on(Arc::clone(&peers).follow(trust.known.watch()), &runtime);
+    tasks.spawn_on(following_addresses, &runtime);
+    tasks.spawn_on(Arc::clone(&peers).follow(addresses), &runtime);
     tasks.spawn_on(roster_file::follow(config.genesis.with_file_name(ROSTER_FILE), Arc::clone(&trust.known)), &runtime);
     services.actors.spawn_duties(&mut tasks);
     tasks.spawn_on(collateral.run(), &runtime);

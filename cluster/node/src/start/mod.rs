@@ -3,6 +3,7 @@
 mod assembly;
 mod boot_record;
 pub(crate) mod check;
+mod data_folder;
 pub(crate) mod exit_status;
 mod folder_owner;
 mod forming;

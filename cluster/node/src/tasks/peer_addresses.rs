@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
-use dstack_member::known_seats::Known;
 use dstack_protocol::Seat;
 use dstack_ratls::peer_client::Lookup;
 use dstack_ratls::server::ServerHandle;
 use tokio::sync::watch;
 use tracing::{info, warn};
+
+use super::address_overrides::Addresses;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -27,10 +27,10 @@ impl PeerAddresses {
     }
 
     /// Keeps the reserved addresses of `server` current. While a name does not resolve, its previous addresses stay.
-    pub(crate) async fn follow(mut self, own: Seat, mut known: watch::Receiver<Arc<Known>>, server: ServerHandle) {
+    pub(crate) async fn follow(mut self, own: Seat, mut known: watch::Receiver<Addresses>, server: ServerHandle) {
         loop {
-            let grants = known.borrow_and_update().grants().to_vec();
-            self.names = grants.into_iter().filter(|grant| grant.seat != own).map(|grant| (grant.seat, grant.address)).collect();
+            self.names.clone_from(&known.borrow_and_update());
+            self.names.remove(&own);
             self.found.retain(|seat, _| self.names.contains_key(seat));
             server.set_known_peers(self.look().await);
             if matches!(tokio::time::timeout(POLL_INTERVAL, known.changed()).await, Ok(Err(_))) {
@@ -62,7 +62,7 @@ impl PeerAddresses {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+    use std::sync::{Arc, Mutex};
 
     use super::*;
 

@@ -184,12 +184,11 @@ fn nothing_is_pruned_without_a_quorum_archives_and_a_cosigned_head(world: &mut W
         let (cluster_id, not_after) = (world.web.pin.cluster_id, (world.web.now)().plus_ms(86_400_000));
         let (kind, object) = (ActionKind::PruneAuditLog, Object::AuditLog);
         let action = Action { cluster_id, kind, object, base_version: 0, body: cosigned.encode(), not_after };
-        let sign = |key: &Path| {
-            let mut seed = hex::decode(std::fs::read_to_string(key).unwrap().trim()).unwrap().try_into().unwrap();
+        let sign = |mut seed: [u8; 32]| {
             let key = NodeKey::new(Secret::take(&mut seed));
             Approval { operator: key.public(), sig: key.sign(&action.encode()) }
         };
-        let approvals = world.cluster.operators.iter().map(|operator| sign(&operator.key)).collect();
+        let approvals = world.cluster.operators.iter().map(|operator| sign(operator.seed().unwrap())).collect();
         assert_eq!(post(&connection, PATH_GOVERNANCE, Entry::Propose { action, approvals }.encode()).await.unwrap().0, 200);
     });
     for seat in 1..=3 {

@@ -209,7 +209,7 @@ fn a_leader_that_nobody_reaches_hands_over_and_says_why() {
     let reason = status["unreached"].as_str().unwrap_or_else(|| panic!("{status}"));
     assert!(reason.contains("node.listen") && reason.contains(&address.to_string()), "{reason}");
     let (code, out, _) = outcome(cluster.dstack().unwrap().args(["cluster", "status", "--genesis"]).arg(cluster.genesis())).unwrap();
-    assert!(code.success() && out.contains("SERVES  2 of 3 ready"), "{out}");
+    assert!(code.success() && out.contains("DEGRADED  2 of 3 ready"), "{out}");
 
     // Mended, it takes part.
     cluster.node(3).terminate(ENDING).unwrap();

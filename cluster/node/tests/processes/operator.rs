@@ -39,7 +39,7 @@ fn an_operator_sees_the_cluster_at_a_glance_and_nothing_waits_in_silence() {
     a_configuration_is_checked_with_its_files(&mut cluster);
     the_context_names_the_cluster(&cluster);
     shows(dstack(&cluster, "cluster init --timeout 2s"), 3, &["waiting for the key generation; 0 of 3 nodes answer", "has not formed"]);
-    shows(dstack(&cluster, "cluster status"), 1, &["UNKNOWN  0 of 3 nodes answer"]);
+    shows(dstack(&cluster, "cluster status"), 1, &["DOWN  0 of 3 nodes answer"]);
     cluster.start_all().unwrap();
     cluster.init().unwrap();
 
@@ -53,7 +53,7 @@ fn an_operator_sees_the_cluster_at_a_glance_and_nothing_waits_in_silence() {
     shows(dstack(&cluster, "cluster members"), 0, &["europe-west4  -       -         member    yes", "a change needs 1"]);
     assert_eq!(shows(dstack(&cluster, "version"), 0, &[]).matches(env!("CARGO_PKG_VERSION")).count(), 4);
     let twice = format!("cluster status --node {0} --node {0}", cluster.node(1).address);
-    shows(dstack(&cluster, &twice), 1, &["UNKNOWN  1 of 2 ready", "at another address too"]);
+    shows(dstack(&cluster, &twice), 1, &["DOWN  1 of 2 ready", "at another address too"]);
 
     shows(dstack(&cluster, "backup pull --out backup"), 1, &["no custodians are named"]);
     shows(dstack(&cluster, "recover plan --data backup --out recovered --yes"), 3, &["does not exist"]);
@@ -110,7 +110,7 @@ fn the_leader_steps_down_for_an_operator_only(cluster: &mut Cluster) {
         value(&shows(dstack(cluster, "cluster step-down --yes"), 0, &["state=transferred"]), "leader").unwrap().parse().unwrap();
 
     let key_of = |seed: Vec<u8>| NodeKey::new(dstack_secret::Secret::take(&mut seed.try_into().unwrap()));
-    let operator = key_of(hex::decode(std::fs::read_to_string(&cluster.operators[0].key).unwrap().trim()).unwrap());
+    let operator = key_of(cluster.operators[0].seed().unwrap().to_vec());
     let (stranger, address) = (Workload::boot(cluster, "web", &registered(cluster, "web", MachineKind::Tdx)), cluster.node(leader).address);
     let cluster_id = ClusterId::from_hex(&cluster.cluster_id).unwrap();
     runtime().block_on(async {
@@ -137,8 +137,8 @@ fn an_outage_is_shown(cluster: &mut Cluster) {
     let address = cluster.node(1).address;
     cluster.node(1).pause().unwrap();
     let slow = format!("waiting for a connection to {address}");
-    shows(dstack(cluster, "cluster status"), 0, &["SERVES  2 of 3 ready, none may fail", "nothing within 5 s", &slow]);
-    await_text("SERVES", || watch.log_text());
+    shows(dstack(cluster, "cluster status"), 0, &["DEGRADED  2 of 3 ready, none may fail", "nothing within 5 s", &slow]);
+    await_text("DEGRADED", || watch.log_text());
     cluster.node(2).kill();
     shows(dstack(cluster, "cluster status"), 1, &["DOWN  0 of 3 ready", "no node releases keys"]);
     let list = Process::spawn("list", &dstack(cluster, "policy list --pending"), &cluster.dir().join("list.log")).unwrap();

@@ -8,8 +8,10 @@ use dstack_processes::{AGE_RECIPIENT, Cluster, ClusterSpec, ENDING, FORMING, Mac
 
 use crate::workload::{Workload, check_values, registered, runtime};
 
-/// Stands in for `ssh` and `scp`: it leaves its arguments in a file, which the test removes when it has acted on them.
+/// Stands in for `ssh` and `scp`: it leaves its arguments in a file, which the test removes when it has acted on them. All nodes
+/// have one host here, so the host of a rolling command is written as that of its seat.
 pub(crate) const REMOTE: &str = r#"#!/bin/sh
+[ "$1" != "${NODE_HOST:-}" ] || { shift; set -- "kms-$NODE_SEAT" "$@"; }
 echo "$*" > remote.new && mv remote.new remote
 while [ -e remote ]; do sleep 0.05; done
 "#;

@@ -7,6 +7,13 @@ case $node in
 @PROJECTS@esac
 image=$name-$build machine="name~^$node\$ AND zone:$zone"
 
+# The names of machines are unique in a zone only, so a copy of nodes.toml could name those of another cluster.
+if exists instances "$machine AND NOT labels.dstack-cluster~^$name\$"; then
+    echo "$node in $zone belongs to another cluster than $name, by its label dstack-cluster. Give this cluster's machines other names." >&2
+    echo "If an earlier release made it for $name: gcloud compute instances update $node --project=$project --zone=$zone --update-labels=dstack-cluster=$name" >&2
+    exit 1
+fi
+
 case $1 in
 image)
     exists images "name~^$image\$" && exit
@@ -25,7 +32,7 @@ up)
             --no-shielded-secure-boot --shielded-vtpm --network-interface="nic-type=GVNIC,address=$address" \
             --create-disk="name=$node-boot-$build,device-name=boot,boot=yes,image=$image,size=10GB,type=pd-balanced,auto-delete=no" \
             --create-disk="name=$node-data-$(date +%s),size=@DATA_GB@GB,type=pd-balanced,auto-delete=no" \
-            --tags="$name" --labels="dstack-build=$build,dstack-stage=trial"
+            --tags="$name" --labels="dstack-cluster=$name,dstack-build=$build,dstack-stage=trial"
     ! exists instances "$machine AND NOT labels.dstack-build=$build" || echo "$node runs another image; upgrade.sh changes that."
     number=$(gcloud projects describe "$project" --format="value(projectNumber)")
     id=$(gcloud compute instances describe "$node" --project="$project" --zone="$zone" --format="value(id)")

@@ -46,6 +46,6 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     if images.is_empty() {
         return Ok("state=unchanged\n".to_owned());
     }
-    files::replace_atomically(&arguments.file, locked.as_bytes())?;
+    files::replace(&arguments.file, locked.as_bytes())?;
     Ok(images.iter().map(|image| format!("image={image}\n")).chain(["state=locked\n".to_owned()]).collect())
 }

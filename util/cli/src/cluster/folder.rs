@@ -136,11 +136,11 @@ impl ClusterFolder {
     }
 
     pub(crate) fn save_roster(&self) -> Result<(), Failure> {
-        files::replace_atomically(&self.dir.join(ROSTER_FILE), &self.directory.proof().encode())
+        files::replace(&self.dir.join(ROSTER_FILE), &self.directory.proof().encode())
     }
 
     pub(crate) fn save_threshold(&self) -> Result<(), Failure> {
-        files::replace_atomically(&self.dir.join(THRESHOLD_FILE), format!("{}\n", self.threshold).as_bytes())
+        files::replace(&self.dir.join(THRESHOLD_FILE), format!("{}\n", self.threshold).as_bytes())
     }
 
     /// The directory at the beginning of this folder's lineage.
@@ -158,7 +158,7 @@ impl ClusterFolder {
     /// Copies the files of `cluster plan` into `dir`.
     pub(crate) fn copy_to(&self, dir: &Path) -> Result<(), Failure> {
         let mut names = self.genesis.software_roots.iter().map(root_file).chain([COLLATERAL_FILE, GENESIS_FILE].map(str::to_owned));
-        names.try_for_each(|name| files::replace_atomically(&dir.join(&name), &files::read(&self.dir.join(&name), COLLATERAL_BYTES_MAX)?))
+        names.try_for_each(|name| files::replace(&dir.join(&name), &files::read(&self.dir.join(&name), COLLATERAL_BYTES_MAX)?))
     }
 
     /// The seats of the newest roster, and those that are known to be still leaving; ascending.

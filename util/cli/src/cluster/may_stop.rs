@@ -11,29 +11,37 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use dstack_ledger::seating::Standing;
 use dstack_protocol::Seat;
-use dstack_protocol::genesis::Genesis;
+use dstack_protocol::genesis::{Genesis, SeatGrant};
 
+use super::ClusterFolder;
 use super::survey::{self, Report, Reports, Role, seat_list};
 use crate::args;
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{NodeArguments, Nodes, PAUSE, block_on};
+use crate::policy::roster::Seating;
 use crate::waiting::Waiting;
+
+const SEE_MEMBERS: &str = "see `dstack cluster members`";
 
 pub(crate) const HELP: &str =
     "Asks every node. The answer is yes if t other nodes vote, serve and hold a share of the active epoch, no other
 node waits for a share, and no ceremony is open. The command is no lock: stop nodes from one place, in turn.
 
+Name the node by its address where you can, because a machine that replaces another has a new seat number. To restart
+all nodes, use `dstack cluster restart`.
+
 Exit codes: 0 yes; 1 no; 2 invalid arguments; 3 no node could be asked. Stop the node only after 0.
 
-Example: dstack cluster may-stop 2 --genesis cluster --wait 5m && systemctl restart dstack-kms";
+Example: dstack cluster may-stop kms-2 --genesis cluster --wait 5m && systemctl restart dstack-kms";
 
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
     nodes: NodeArguments,
-    /// Seat of the node to be stopped.
-    seat: u16,
+    /// The node to be stopped: its host or host:port in the roster, or its seat.
+    node: String,
     /// Wait this long for a yes, such as 5m [default: ask once]
     #[arg(long, value_parser = args::duration)]
     wait: Option<Duration>,
@@ -41,17 +49,19 @@ pub(crate) struct Arguments {
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
-    let (seat, folder) = (arguments.seat, &nodes.folder);
-    if folder.directory.grant(Seat(seat)).is_none() {
-        return Err(Failure::usage(format!("the cluster has no seat {seat}"), "see `dstack cluster members`"));
-    }
+    let (folder, grant) = (&nodes.folder, named(&nodes.folder, &arguments.node)?);
+    let seat = grant.seat.0;
     let (began, mut waiting) = (Instant::now(), Waiting::new());
     block_on(async {
         loop {
             let is_last = arguments.wait.is_none_or(|wait| began.elapsed() >= wait);
-            match survey::ask(&nodes).await.map(|reports| margin_without(reports, seat, folder.threshold, folder.genesis.f)) {
-                Ok(Ok(0)) => return Ok(format!("may_stop=yes\nmargin_after=0\nnote: no other node may fail until seat {seat} is back\n")),
-                Ok(Ok(margin)) => return Ok(format!("may_stop=yes\nmargin_after={margin}\n")),
+            let reports = survey::ask(&nodes).await;
+            let answers = reports.as_ref().is_ok_and(|reports| reports.contains_key(&seat));
+            if reports.as_ref().is_ok_and(|reports| is_retired(reports, seat)) {
+                return Err(no_longer_seated(seat));
+            }
+            match reports.map(|reports| margin_without(reports, seat, folder.threshold, folder.genesis.f)) {
+                Ok(Ok(margin)) => return Ok(yes(grant, margin, answers)),
                 Ok(Err(awaited)) if is_last => {
                     let hint = "leave it running, start the nodes that `dstack status` shows as down, and ask again with --wait";
                     return Err(
@@ -67,8 +77,46 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     })
 }
 
+/// The present seat that `text` names. The yes for a former seat would be true, and be taken for that of its successor's machine.
+fn named<'a>(folder: &'a ClusterFolder, text: &str) -> Result<&'a SeatGrant, Failure> {
+    if let Ok(seat) = text.parse::<u16>() {
+        let missing = || match folder.directory.grant(Seat(seat)) {
+            Some(_) => no_longer_seated(seat),
+            None => Failure::usage(format!("the cluster has no seat {seat}"), SEE_MEMBERS),
+        };
+        return folder.seats().find(|grant| grant.seat.0 == seat).ok_or_else(missing);
+    }
+    let is_named = |grant: &&SeatGrant| args::is_same_address(&grant.address, text) || grant.host().eq_ignore_ascii_case(text);
+    match Vec::from_iter(folder.seats().filter(is_named)).as_slice() {
+        [grant] => Ok(grant),
+        found => Err(Failure::usage(format!("expected one seat at {text}, got {}", found.len()), SEE_MEMBERS)),
+    }
+}
+
+fn no_longer_seated(seat: u16) -> Failure {
+    let what = format!("seat {seat} is retired; a node that runs at its address now has another seat");
+    Failure::usage(what, "name the node by its address, or see `dstack cluster members`")
+}
+
+/// Whether another node lists the seat as retired. The roster still has a seat that a spare has replaced.
+pub(super) fn is_retired(reports: &Reports, seat: u16) -> bool {
+    let seatings = reports.iter().filter(|(reporter, _)| **reporter != seat).filter_map(|(_, report)| report.state.roster.as_ref());
+    seatings.map(Seating::standings).any(|standings| standings.get(&Seat(seat)) == Some(&Standing::Retired))
+}
+
+fn yes(SeatGrant { seat, address, .. }: &SeatGrant, margin: usize, answers: bool) -> String {
+    let mut text = format!("may_stop=yes\nmargin_after={margin}\nseat={seat}\naddress={address}\n");
+    if !answers {
+        text += &format!("note: seat {seat} DOES NOT ANSWER; a node that runs is not the one you asked about\n");
+    }
+    if margin == 0 {
+        text += &format!("note: no other node may fail until seat {seat} is back\n");
+    }
+    text
+}
+
 /// The margin after `stopped` has stopped, or what it has to wait for.
-fn margin_without(mut reports: Reports, stopped: u16, threshold: u16, f: u16) -> Result<usize, String> {
+pub(super) fn margin_without(mut reports: Reports, stopped: u16, threshold: u16, f: u16) -> Result<usize, String> {
     reports.remove(&stopped);
     if let Some((seat, _)) = reports.iter().find(|(_, report)| report.role == Role::Joining) {
         return Err(format!("the repair of seat {seat}"));
@@ -98,7 +146,16 @@ mod tests {
     /// The answer for seat 1 of `n` healthy nodes, after a change to the report of one.
     fn check(n: u16, changed: u16, change: fn(&mut Report)) -> Result<usize, String> {
         let resharing = Some(Resharing { epoch: 7, dealers: (1..=n).collect(), ..Resharing::default() });
-        let healthy = Report { ready: true, role: Role::Holder, alarms: Vec::new(), resharing, state: Quorums { n, t: n / 2 + 1 } };
+        let healthy = Report {
+            ready: true,
+            role: Role::Holder,
+            alarms: Vec::new(),
+            resharing,
+            state: Quorums { n, t: n / 2 + 1, roster: None },
+            started_ms: None,
+            version: None,
+            measurements: Vec::new(),
+        };
         let mut reports: Reports = (1..=n).map(|seat| (seat, healthy.clone())).collect();
         change(reports.get_mut(&changed).unwrap());
         margin_without(reports, 1, 2, 0)

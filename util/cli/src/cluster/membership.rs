@@ -50,7 +50,9 @@ is off, and it may be a spare of the roster.
 
 Example: dstack cluster replace 3 --address kms-4:7001 --platform tdx --platform-identity $PPID --key alice.key";
 
-pub(crate) const SET_HELP: &str = "An empty label removes it. Labels are the operators' statements, and no evidence proves them.
+pub(crate) const SET_HELP: &str =
+    "An empty label removes it. Labels are the operators' statements, and no evidence proves them. A node must
+answer at its new address before the change is signed.
 
 Examples: dstack cluster set 1 2 --region eu --key alice.key
           dstack cluster set --spread refuse --patience 30m --key alice.key";

@@ -12,11 +12,13 @@ mod plan;
 mod refresh;
 mod rejoin;
 mod resume;
+mod rolling;
 mod root_epoch;
 mod roster_draft;
 pub(crate) mod status;
 mod step_down;
-mod survey;
+pub(crate) mod survey;
+mod verdict;
 
 use clap::Subcommand;
 
@@ -61,6 +63,15 @@ pub(crate) enum Command {
     /// Tell by the exit code whether the cluster can spare a node now.
     #[command(after_help = may_stop::HELP)]
     MayStop(may_stop::Arguments),
+    /// Tell by the exit code whether a machine of `dstack deploy` can be deleted.
+    #[command(after_help = form::may_remove::HELP)]
+    MayRemove(form::may_remove::Arguments),
+    /// Restart all nodes, one at a time.
+    #[command(after_help = rolling::RESTART_HELP)]
+    Restart(rolling::Restart),
+    /// Bring all nodes to a new build, one at a time.
+    #[command(after_help = rolling::UPGRADE_HELP)]
+    Upgrade(rolling::Upgrade),
     /// Replace all shares now; no key changes.
     #[command(after_help = refresh::HELP)]
     Refresh(refresh::Arguments),
@@ -92,6 +103,9 @@ pub(crate) fn run(command: Command) -> CommandResult {
         Command::Set(arguments) => membership::set(&arguments),
         Command::Resume(arguments) => resume::run(&arguments),
         Command::MayStop(arguments) => may_stop::run(&arguments),
+        Command::MayRemove(arguments) => form::may_remove::run(arguments),
+        Command::Restart(arguments) => rolling::restart(&arguments),
+        Command::Upgrade(arguments) => rolling::upgrade(&arguments),
         Command::Refresh(arguments) => refresh::run(&arguments),
         Command::Rejoin(arguments) => rejoin::run(&arguments),
         Command::RootEpoch(arguments) => root_epoch::run(&arguments),

@@ -14,6 +14,7 @@ use serde::{Deserialize as _, Serialize};
 use serde_json::Value;
 
 use super::survey::{self, Reports};
+use super::verdict::{Quorum, Verdict};
 use crate::nodes::{Answer, Nodes};
 use crate::policy::roster::{self, SEATING, Seating};
 
@@ -23,17 +24,6 @@ const CLOCK_OK_MS: u64 = 5000;
 const CELL_CHARS_MAX: usize = 32;
 const NOTE_CHARS_MAX: usize = 400;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "UPPERCASE")]
-pub(crate) enum Verdict {
-    /// At least `t` nodes release keys.
-    Serves,
-    /// Nodes answer, and none of them releases keys.
-    Down,
-    /// No node answers, or fewer than `t` claim to release keys.
-    Unknown,
-}
-
 /// The output of `cluster status --json`. A member is `None` if no node reports it.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Overview {
@@ -42,6 +32,8 @@ pub(crate) struct Overview {
     pub(crate) verdict: Verdict,
     /// The verdict line after the verdict.
     pub(crate) summary: String,
+    /// What the operator should do; `None` if the verdict is `SERVES`.
+    pub(crate) next: Option<String>,
     pub(crate) threshold: u16,
     pub(crate) ready: usize,
     /// Number of nodes that should be ready: all but the spares and the seats that are joining or retired.
@@ -111,7 +103,8 @@ impl Overview {
             row.region = listing.map(|listing| listing.labels.region.clone()).filter(|region| !region.is_empty()).or(row.region);
             row
         });
-        let mut overview = Self::of_rows(nodes.folder.cluster_id.to_string(), nodes.folder.threshold, nodes.enough(), rows.collect());
+        let mut overview =
+            Self::of_rows(nodes.folder.cluster_id.to_string(), listed.size(), nodes.folder.threshold, nodes.enough(), rows.collect());
         overview.findings.extend(roster::concentrations(listed));
         let known = nodes.folder.recovery.as_deref().map_or(0, |(file, _)| file.recover.lineage.into());
         // One node must not talk an operator into another genesis folder.
@@ -123,7 +116,7 @@ impl Overview {
         overview
     }
 
-    fn of_rows(cluster_id: String, threshold: u16, enough: usize, mut nodes: Vec<NodeRow>) -> Self {
+    fn of_rows(cluster_id: String, size: u16, threshold: u16, enough: usize, mut nodes: Vec<NodeRow>) -> Self {
         let reported = |pointer| agreed(nodes.iter().filter_map(|row| row.status.as_ref()?.pointer(pointer)), enough);
         let threshold = reported("/state/t").and_then(|t| u16::deserialize(t).ok()).map_or(threshold, |t| t.max(threshold));
         let seating = reported(SEATING).and_then(|seating| Seating::deserialize(seating).ok());
@@ -132,11 +125,7 @@ impl Overview {
             row.seat.and_then(|seat| standings.get(&Seat(seat))).into_iter().for_each(|standing| row.stand(*standing));
         }
         let ready = nodes.iter().filter(|row| row.ready).count();
-        let verdict = match ready {
-            _ if ready >= enough => Verdict::Serves,
-            0 if nodes.iter().any(|row| row.status.is_some()) => Verdict::Down,
-            _ => Verdict::Unknown,
-        };
+        let verdict = Verdict::of(&nodes, Quorum { size: size.into(), threshold: threshold.into(), enough });
         // A ready node has just heard from a majority, whereas the state of another may be old.
         let current: Vec<&Value> = nodes.iter().filter(|row| row.ready || ready < enough).filter_map(|row| row.status.as_ref()).collect();
         let figure = |pointer: &str| median(current.iter().filter_map(|status| number(status, pointer)));
@@ -148,7 +137,8 @@ impl Overview {
         let (shares, size) = (survey::shares(&reports), figure("/state/size"));
         let mut overview = Self {
             cluster_id,
-            serves: verdict == Verdict::Serves,
+            serves: verdict.serves(),
+            next: verdict.next_step(&nodes),
             verdict,
             summary: String::new(),
             threshold,
@@ -184,6 +174,10 @@ impl Overview {
         if nodes.len() < usize::from(threshold) {
             overview.findings.push(format!("warning: fewer than {threshold} nodes are named, so the verdict rests on their own claims"));
         }
+        if verdict == Verdict::SharesLost {
+            // Its remedy, to start the nodes that are down, no longer helps.
+            overview.findings.retain(|finding| !finding.starts_with("ALARM NO_MARGIN"));
+        }
         overview.nodes = nodes;
         overview.summary = overview.summarize();
         overview
@@ -191,8 +185,8 @@ impl Overview {
 
     fn summarize(&self) -> String {
         let answered = self.nodes.iter().filter(|row| row.status.is_some()).count();
-        if answered == 0 {
-            return format!("0 of {} nodes answer", self.nodes.len());
+        if answered == 0 || self.verdict == Verdict::Forming {
+            return format!("{answered} of {} nodes answer", self.nodes.len());
         }
         let outlook = match self.ready.checked_sub(self.threshold.into()) {
             Some(0) => "none may fail".to_owned(),

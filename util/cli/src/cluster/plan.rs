@@ -142,7 +142,8 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     }
     std::fs::create_dir_all(&arguments.out)
         .map_err(|error| Failure::unable(format!("cannot make {}: {error}", arguments.out.display()), "check the path"))?;
-    files::write_new(&arguments.out.join(COLLATERAL_FILE), &planned.collateral)?;
+    // The document comes last, so an interrupted command can be run again.
+    files::replace(&arguments.out.join(COLLATERAL_FILE), &planned.collateral)?;
     for (name, der) in &planned.roots {
         files::replace(&arguments.out.join(name), der)?;
     }
@@ -199,7 +200,7 @@ fn plan(text: &str, folder: &Path, random: [u8; 32], now: UnixMillis) -> Result<
         operators: operators(&raw.operators.keys)?,
         allowed_nodes: allowed_nodes(&raw.allowed_node)?,
         software_roots: roots.iter().map(|(spki_sha256, _)| *spki_sha256).collect(),
-        seats: (1..=n).map(Seat).zip(&raw.seat).map(|(number, raw)| seat(number, raw)).collect::<Result<_, _>>()?,
+        seats: seats(&raw.seat)?,
         collateral_id: collateral_id(&collateral),
     };
     // Decoding validates the document.
@@ -227,7 +228,7 @@ pub(crate) fn read_seats(path: &Path) -> Result<Vec<SeatGrant>, Failure> {
         seat: Vec<RawSeat>,
     }
     let raw: RawSeats = toml::from_str(&files::read_text(path, PLAN_BYTES_MAX)?).map_err(|error| bad(error.to_string()))?;
-    (1..=u16::MAX).map(Seat).zip(&raw.seat).map(|(number, raw)| seat(number, raw)).collect()
+    seats(&raw.seat)
 }
 
 fn bad(why: impl Into<String>) -> Failure {
@@ -258,15 +259,7 @@ fn operators(keys: &[String]) -> Result<Vec<[u8; 32]>, Failure> {
     if keys.len() > OPERATORS_MAX {
         return Err(bad(format!("at most {OPERATORS_MAX} operators")));
     }
-    let mut parsed = Vec::new();
-    for key in keys {
-        let bytes = args::hash(key).map_err(|why| bad(format!("operator key {key}: {why}")))?;
-        let usable = ed25519_dalek::VerifyingKey::from_bytes(&bytes).is_ok_and(|key| !key.is_weak());
-        if !usable {
-            return Err(bad(format!("operator key {key}: not an Ed25519 public key")));
-        }
-        parsed.push(bytes);
-    }
+    let mut parsed = keys.iter().map(|key| crate::operator::public_key(key).map_err(bad)).collect::<Result<Vec<_>, _>>()?;
     parsed.sort_unstable();
     if parsed.windows(2).any(|pair| pair.first() == pair.last()) {
         return Err(bad("an operator key stands twice"));
@@ -298,8 +291,17 @@ fn allowed_nodes(raw: &[RawAllowedNode]) -> Result<Vec<AllowedNode>, Failure> {
     Ok(nodes)
 }
 
-fn seat(seat: Seat, raw: &RawSeat) -> Result<SeatGrant, Failure> {
-    grant(seat, raw).map_err(|why| bad(format!("seat {seat}: {why}")))
+/// Numbers the seats from 1. Of two with one address only one would be reached, and the key generation would wait for the other for ever.
+fn seats(raw: &[RawSeat]) -> Result<Vec<SeatGrant>, Failure> {
+    let mut grants: Vec<SeatGrant> = Vec::new();
+    for (seat, raw) in (1..=u16::MAX).map(Seat).zip(raw) {
+        let grant = grant(seat, raw).map_err(|why| bad(format!("seat {seat}: {why}")))?;
+        if let Some(other) = grants.iter().find(|other| args::is_same_address(&other.address, &grant.address)) {
+            return Err(bad(format!("seats {} and {seat} have the address {}", other.seat, grant.address)));
+        }
+        grants.push(grant);
+    }
+    Ok(grants)
 }
 
 /// Checks the description of a machine.
@@ -310,13 +312,14 @@ pub(super) fn grant(seat: Seat, raw: &RawSeat) -> Result<SeatGrant, String> {
         let (got, want) = (platform_identity.len(), platform.identity_bytes());
         return Err(format!("platform_identity of {} has {got} bytes, want {want}", platform.name()));
     }
-    if raw.address.len() > ADDRESS_BYTES_MAX || !has_port(&raw.address) {
-        return Err(format!("address {}: want host:port", raw.address));
+    let address = args::address(&raw.address).map_err(|why| format!("address {}: {why}", raw.address))?;
+    if address.len() > ADDRESS_BYTES_MAX {
+        return Err(format!("address {address}: want at most {ADDRESS_BYTES_MAX} bytes"));
     }
     if let Some(host) = raw.hosts.iter().find(|host| !host_is_well_formed(host)) {
         return Err(format!("host {host}: want a name in lower case or an IP address, without port and wildcard"));
     }
-    Ok(SeatGrant { seat, address: raw.address.clone(), platform_identity, hosts: raw.hosts.iter().cloned().collect() })
+    Ok(SeatGrant { seat, address, platform_identity, hosts: raw.hosts.iter().cloned().collect() })
 }
 
 /// Reads a platform identity in hex, or a Google Cloud instance by the numbers that `gcloud` prints.
@@ -326,10 +329,6 @@ pub(super) fn identity(text: &str) -> Result<Vec<u8>, String> {
         Some((Ok(project_number), Ok(instance_id))) => Ok(Instance { project_number, instance_id }.platform_identity()),
         _ => Err(format!("want gce:PROJECT_NUMBER/INSTANCE_ID in decimal, got {text}")),
     }
-}
-
-fn has_port(address: &str) -> bool {
-    address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use dstack_ledger::seating::Standing;
 use dstack_protocol::Seat;
 use dstack_protocol::roster::{Labels, Listing, Roster};
 
+use crate::args;
 use crate::failure::Failure;
 
 const SEE_MEMBERS: &str = "see `dstack cluster members`";
@@ -80,9 +81,10 @@ impl Draft {
 
     /// Fails if two seats have one address. The nodes would accept that, and never reach one of the two.
     pub(super) fn check_addresses(&self) -> Result<(), Failure> {
-        let mut seats = BTreeMap::new();
-        for grant in self.roster.seats.iter().map(|listing| &listing.grant) {
-            if let Some(other) = seats.insert(&grant.address, grant.seat) {
+        let grants = || self.roster.seats.iter().map(|listing| &listing.grant);
+        for grant in grants() {
+            let twin = grants().find(|other| other.seat < grant.seat && args::is_same_address(&other.address, &grant.address));
+            if let Some(other) = twin.map(|twin| twin.seat) {
                 let hint = format!("give another address, or use `dstack cluster replace {other}`");
                 return Err(Failure::usage(format!("seats {other} and {} have the address {}", grant.seat, grant.address), hint));
             }

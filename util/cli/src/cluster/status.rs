@@ -12,16 +12,22 @@ use dstack_runtime::clock::{Clock as _, SystemClock};
 use serde_json::Value;
 
 use super::backup_warning;
-use super::overview::{NodeRow, Overview, Verdict};
+use super::overview::{NodeRow, Overview};
+use super::verdict::Verdict;
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{NodeArguments, Nodes, block_on};
 use crate::policy::description::utc;
 use crate::table::{or_dash, table};
 use crate::{landmark, waiting};
 
-pub(crate) const HELP: &str = "A node is READY if it can release keys now, as its /readyz/native tells. The verdict is SERVES if t nodes
-are ready, DOWN if none of those that answer is, and otherwise UNKNOWN. The exit code is 0 only for SERVES;
-alarms do not change it. Spares and seats that are joining or retired are listed, and not counted.
+pub(crate) const HELP: &str = "A node is READY if it can release keys now, as its /readyz/native tells. The verdict is one of
+  FORMING      the cluster has no roots yet
+  SERVES       every member is ready
+  DEGRADED     at least t members are ready, but not all
+  DOWN         fewer than t nodes are known to be ready
+  SHARES LOST  fewer than t shares are left, and only a recovery helps
+The line `next:` says what to do. The exit code is 0 for SERVES and DEGRADED; alarms do not change it.
+Spares and seats that are joining or retired are listed, and not counted.
 
 LOG counts a node's records and BEHIND those that it lacks. CLOCK is its distance from the cluster's time.
 Colours appear on a terminal, unless NO_COLOR is set.
@@ -61,14 +67,14 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
         Ok(overview)
     })?;
     backup_warning::print(overview.nodes.iter().filter_map(|row| row.status.as_ref()));
-    let advice = "read each node's NOTE; `dstack explain CODE` gives the remedy for a code";
-    match overview.verdict {
-        Verdict::Serves => Ok(String::new()),
-        Verdict::Down => Err(Failure::wrong("no node releases keys", advice)),
-        Verdict::Unknown => {
-            Err(Failure::wrong(format!("{} nodes are known to release keys, {} are needed", overview.ready, nodes.enough()), advice))
-        }
-    }
+    let what = match overview.verdict {
+        Verdict::Serves | Verdict::Degraded => return Ok(String::new()),
+        Verdict::Forming => "the cluster has not formed yet".to_owned(),
+        Verdict::SharesLost => format!("fewer than {} shares are left", overview.threshold),
+        Verdict::Down if overview.ready == 0 && overview.nodes.iter().any(|row| row.status.is_some()) => "no node releases keys".to_owned(),
+        Verdict::Down => format!("{} nodes are known to release keys, {} are needed", overview.ready, nodes.enough()),
+    };
+    Err(Failure::wrong(what, overview.next.unwrap_or_default()))
 }
 
 /// Redraws the screen of a terminal. Any other reader gets one status after the other, until it closes the pipe.
@@ -100,12 +106,12 @@ fn print(arguments: &Arguments, overview: &Overview, footer: &str) -> std::io::R
 
 fn render(overview: &Overview) -> String {
     let (good, doubtful, bad) = (Style::new().green(), Style::new().yellow(), Style::new().red());
-    let verdict = match overview.verdict {
-        Verdict::Serves if overview.ready == overview.members => good.clone().bold().apply_to("SERVES"),
-        Verdict::Serves => doubtful.clone().bold().apply_to("SERVES"),
-        Verdict::Down => bad.clone().bold().apply_to("DOWN"),
-        Verdict::Unknown => bad.clone().bold().apply_to("UNKNOWN"),
+    let style = match overview.verdict {
+        Verdict::Serves => &good,
+        Verdict::Forming | Verdict::Degraded => &doubtful,
+        Verdict::Down | Verdict::SharesLost => &bad,
     };
+    let verdict = style.clone().bold().apply_to(overview.verdict.name());
     let mut text = format!("cluster {:.8}…  {verdict}  {}\n", overview.cluster_id, overview.summary);
     let unless_ok = |cell: &str| if matches!(cell, "ok" | "-") { cell.to_owned() } else { doubtful.apply_to(cell).to_string() };
     let rows = overview.nodes.iter().map(|row| {
@@ -138,6 +144,7 @@ fn render(overview: &Overview) -> String {
     if overview.nodes.iter().any(|row| row.software_tee) {
         text += &format!("{}\n", doubtful.apply_to("SOFTWARE TEE: no hardware protects this cluster"));
     }
+    text.extend(overview.next.iter().map(|step| format!("next: {step}\n")));
     text
 }
 

@@ -11,6 +11,7 @@ use serde::Deserialize;
 
 use crate::failure::Failure;
 use crate::nodes::{Answer, CallError, Nodes};
+use crate::policy::roster::Seating;
 
 /// Time after which a node counts as silent. It also bounds the age of the other answers.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,25 +20,32 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const FINDINGS_MAX: usize = 10;
 const FINDING_CHARS_MAX: usize = 200;
 
-pub(super) type Reports = BTreeMap<u16, Report>;
+pub(crate) type Reports = BTreeMap<u16, Report>;
 
 /// The members of a status document that concern shares.
 #[derive(Debug, Clone, Deserialize)]
-pub(super) struct Report {
+pub(crate) struct Report {
     pub(super) ready: bool,
     pub(super) role: Role,
     pub(super) alarms: Vec<Alarm>,
     /// `None` before the node has a state.
     pub(super) resharing: Option<Resharing>,
     pub(super) state: Quorums,
+    /// When the node's process began, by its own clock. The last release does not tell.
+    pub(super) started_ms: Option<u64>,
+    pub(super) version: Option<String>,
+    /// The measurement and the image name that its evidence proves.
+    #[serde(skip)]
+    pub(super) measurements: Vec<Vec<u8>>,
 }
 
-/// The number of voters and the threshold; zero before the node has a state.
+/// The number of voters, the threshold and the seats; zero before the node has a state.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Quorums {
     pub(super) n: u16,
     pub(super) t: u16,
+    pub(super) roster: Option<Seating>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -83,7 +91,7 @@ impl Ceremony {
 }
 
 /// Asks all nodes at once, and fails only if none answers.
-pub(super) async fn ask(nodes: &Nodes) -> Result<Reports, Failure> {
+pub(crate) async fn ask(nodes: &Nodes) -> Result<Reports, Failure> {
     let answers = futures::future::join_all(nodes.addresses.iter().map(|address| ask_one(nodes, address))).await;
     let by_host: BTreeMap<[u8; 32], (u16, Report)> = answers.iter().flatten().cloned().collect();
     let reports: Reports = by_host.into_values().collect();
@@ -91,7 +99,7 @@ pub(super) async fn ask(nodes: &Nodes) -> Result<Reports, Failure> {
 }
 
 /// The status document of one node.
-pub(super) async fn status(nodes: &Nodes, address: &str) -> Result<Answer, CallError> {
+pub(crate) async fn status(nodes: &Nodes, address: &str) -> Result<Answer, CallError> {
     let silent = |_| CallError::Answer { address: address.to_owned(), what: format!("nothing within {} s", ANSWER_TIMEOUT.as_secs()) };
     tokio::time::timeout(ANSWER_TIMEOUT, nodes.get(address, PATH_STATUS)).await.map_err(silent)?
 }
@@ -102,7 +110,8 @@ async fn ask_one(nodes: &Nodes, address: &str) -> Result<([u8; 32], (u16, Report
     let answer = status(nodes, address).await.map_err(|error| error.failure())?;
     let seat = nodes.folder.seat_of(&answer.identity).ok_or_else(|| unable("its machine has no seat"))?;
     let report = serde_json::from_slice(&answer.body).map_err(|error| unable(&format!("unknown form of status: {error}")))?;
-    Ok((answer.identity.device_id(), (seat.0, report)))
+    let measurements = answer.identity.allowed_names(|_| true).map(|name| name.measurement).collect();
+    Ok((answer.identity.device_id(), (seat.0, Report { measurements, ..report })))
 }
 
 /// `seat 1`, `seats 1, 2`, or `no seat`.

@@ -40,10 +40,7 @@ pub(super) fn load(path: &Path) -> Result<Option<State>, Failure> {
 
 /// Replaces the file atomically.
 pub(super) fn save(path: &Path, state: &State) -> Result<(), Failure> {
-    let draft = path.with_added_extension("new");
-    files::replace(&draft, &state.to_bytes())?;
-    let saved = std::fs::File::open(&draft).and_then(|file| file.sync_all()).and_then(|()| std::fs::rename(&draft, path));
-    saved.map_err(|error| Failure::unable(format!("cannot write {}: {error}", path.display()), "name another file with --memory"))
+    files::replace(path, &state.to_bytes()).map_err(|failure| Failure::unable(failure.what(), "name another file with --memory"))
 }
 
 /// Checks that `state` has the roots of `seen`, and undoes none of its decisions about operators, custodians and nodes.

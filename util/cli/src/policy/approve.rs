@@ -10,7 +10,8 @@ use dstack_protocol::{Refusal, RefusalCode};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 
 use super::proposal::{self, Proposal};
-use super::{description, entry};
+use super::review::{Accepted, review};
+use super::{description, entry, operators};
 use crate::args;
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{NodeArguments, Nodes, block_on};
@@ -39,6 +40,11 @@ pub(crate) struct Arguments {
     /// Your archive of the audit log; required for an action that prunes the log.
     #[arg(long)]
     archive: Option<PathBuf>,
+    /// File of `dstack operator prove`; required for each key that an action adds to the operators.
+    #[arg(long = "proof", value_name = "FILE")]
+    proofs: Vec<PathBuf>,
+    #[command(flatten)]
+    accepted: Accepted,
     /// Sign and write the entry to this file; send it later with `policy submit`.
     #[arg(long)]
     sign_only: Option<PathBuf>,
@@ -77,6 +83,8 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     if arguments.entry.is_none() {
         shown += &super::pending::difference(&nodes, action);
     }
+    operators::learn(&nodes.folder, &arguments.proofs)?;
+    shown += &review(&nodes, action, &key.public_key(), &arguments.accepted).map_err(|it| it.with_stdout(shown.clone()))?;
     crate::audit::prune::check_archive(&nodes.folder, action, arguments.archive.as_deref()).map_err(|it| it.with_stdout(shown.clone()))?;
     if arguments.dry_run {
         return Ok(shown + "state=dry-run\n");

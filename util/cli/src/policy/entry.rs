@@ -11,6 +11,7 @@ use dstack_protocol::{UnixMillis, Wire};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 
 use super::progress::{Progress, revocation_impact, unproven_removal};
+use super::review::{Accepted, review};
 use super::{description, list, proposal};
 use crate::args;
 use crate::failure::{CommandResult, Failure};
@@ -38,6 +39,8 @@ pub(crate) struct ActionArguments {
     /// Show the action, and neither sign nor send it.
     #[arg(long, conflicts_with = "sign_only")]
     pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) accepted: Accepted,
     #[command(flatten)]
     pub(crate) yes: Yes,
 }
@@ -82,6 +85,7 @@ pub(crate) fn propose(nodes: &Nodes, arguments: &ActionArguments, kind: ActionKi
     if arguments.base_version.is_none() {
         shown += &super::pending::difference(nodes, &action);
     }
+    shown += &review(nodes, &action, &key.public_key(), &arguments.accepted)?;
     if let Some(progress) = progress.filter(|_| kind == ActionKind::Revoke) {
         shown += &revocation_impact(&progress.revoking);
     }
@@ -113,6 +117,7 @@ pub(crate) fn propose_once(
         .partition(|action| *action == Action { not_after: action.not_after, ..drafted.clone() });
     let action = same.first().unwrap_or(&drafted);
     let mut shown = description::describe(action) + &super::pending::difference(nodes, action);
+    shown += &review(nodes, action, &key.public_key(), &arguments.accepted)?;
     for rival in &rivals {
         shown += &format!("warning: action {} is pending too, and whichever is applied first voids the other\n", hex::encode(rival.id()));
     }

@@ -18,6 +18,7 @@ mod proposal;
 mod propose;
 pub(crate) mod registry;
 mod resume;
+mod review;
 mod revoke;
 pub(crate) mod roster;
 mod seat_hosts;

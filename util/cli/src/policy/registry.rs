@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::description::{self, Field};
 use super::progress::APART_MS_MAX;
 use crate::failure::{CommandResult, Failure};
-use crate::nodes::Nodes;
+use crate::nodes::{CallError, Nodes};
 
 /// A row of the list of apps.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +46,17 @@ pub(crate) async fn apps(nodes: &Nodes, timeout: Duration) -> Result<Vec<App>, F
         if !page.more {
             return Ok(apps);
         }
+    }
+}
+
+/// The first page of the apps whose policy lists this compose hash.
+pub(super) async fn allowing(nodes: &Nodes, compose_hash: &[u8; 32], timeout: Duration) -> Result<Vec<App>, Failure> {
+    let path = format!("{PATH_POLICY}?compose_hash={}", hex::encode(compose_hash));
+    match nodes.agreed(&path, timeout, |body| serde_json::from_slice::<Page>(body).ok()).await {
+        Ok(page) => Ok(page.apps),
+        // Nodes of the last release do not know the query.
+        Err(CallError::Refused(refusal)) if refusal.code == RefusalCode::Malformed => Ok(Vec::new()),
+        Err(error) => Err(error.failure()),
     }
 }
 

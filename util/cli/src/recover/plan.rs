@@ -238,7 +238,7 @@ fn sign(signer: &Signer, folder: &ClusterFolder, mut file: RecoveryFile, out: &P
         file.sign(key.public_key(), |message| key.sign(message, &consent).sig);
     }
     files::make_folder(out)?;
-    files::replace_atomically(&out.join(RECOVERY_FILE), &file.encode())?;
+    files::replace(&out.join(RECOVERY_FILE), &file.encode())?;
     folder.copy_to(out)?;
     let (id, signed) = (hex::encode(file.recover.id()), file.signatures.len());
     let (progress, next) = match signed < needed {

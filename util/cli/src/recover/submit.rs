@@ -76,7 +76,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
             if let Some(path) = &arguments.request_out {
                 let bytes = request::build(&arguments.nodes.genesis, &state)?.ok_or_else(unopened)?;
                 if !arguments.dry_run {
-                    files::replace_atomically(path, &bytes)?;
+                    files::replace(path, &bytes)?;
                 }
                 let progress = if arguments.dry_run { "dry-run" } else { "awaiting-deals" };
                 return Ok(format!("attempt={}\ndeals_needed={}\nstate={progress}\n", attempt.open.attempt, threshold(base)));

@@ -51,7 +51,9 @@ def holds(term, name, item):
     if term.startswith("NOT "):
         return not holds(term[4:], name, item)
     key, value = re.split("[~:=]", term, maxsplit=1)
-    return re.search(value, name) if key == "name" else term in item or item.get(key) == value
+    if term[len(key)] == "~":
+        return re.search(value, name if key == "name" else item.get(key, ""))
+    return term in item or item.get(key) == value
 
 
 if words[0] == "projects":

@@ -118,6 +118,7 @@ for body in "" "$(head -c 5000 /dev/zero | tr '\0' x)"; do
     [ $(curl -s -o out -w '%{http_code}' -d "$body" "$(cut -d' ' -f1 kept)/v1/genesis" | cut -c1) = 4 ]
 done
 [ ! -e up/cluster ]
+dstack cluster may-remove up kms-1 > out
 $form > out
 [ "$($form | grep -c state=runs)" = 3 ]
 
@@ -128,6 +129,17 @@ cp -r up/machines agreed
 refused "has other operators, rules or images" dstack cluster form agreed --genesis up/cluster --check
 cp kept agreed/machines/kms-1
 refused "has other machines" dstack cluster form agreed --genesis up/cluster --check
+
+# Slips: the wrong machine, and nodes.toml copied for a second cluster, with and without a new name.
+refused "kms-2 has seat 2, which would be lost" sh up/down.sh kms-2
+refused "may hold a share of another cluster" sh agreed/down.sh kms-2
+refused "may hold a share of another cluster" sh agreed/down.sh --destroy-keys
+sed 's/^name = "kms"/name = "km"/' nodes.toml > second.toml
+dstack deploy second.toml --to gcp --out second > out
+for script in up.sh "upgrade.sh kms-2" "down.sh kms-2 --lose-shares" "down.sh --destroy-keys --lose-shares"; do
+    refused "belongs to another cluster than km," sh second/$script
+done
+[ $(jq '.instances | length' project) = 3 ]
 
 # The host changes the handover on the data disk. The machine waits again, and any operator seats it.
 gcloud compute instances stop kms-3
@@ -235,7 +247,7 @@ fn the_scripts_for_aws_and_the_unit_for_a_host_are_accepted_and_built_alike_else
 
     fs::write(dir.join("aws"), AWS).unwrap();
     let steps = "sh up/up.sh; export FOUND=found-0123; for step in production upgrade; do sh up/aws/node.sh $step a us-east-1a; done";
-    sh(dir, &format!("chmod +x aws; PATH=$PWD:$PATH; {steps}; cp up/machines/a machine; sh up/down.sh --destroy-keys"));
+    sh(dir, &format!("chmod +x aws; PATH=$PWD:$PATH; {steps}; cp up/machines/a machine; sh up/down.sh --destroy-keys --lose-shares"));
     assert_eq!(fs::read_to_string(dir.join("machine")).unwrap(), "192.0.2.1:7001 snap-0123\n");
     assert_eq!(sh(dir, "sort -u accounts | xargs"), "eu-west-1:second us-east-1:\n");
     if !is_installed("aws") {

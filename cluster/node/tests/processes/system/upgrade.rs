@@ -92,6 +92,9 @@ fn the_runbook_upgrades_the_last_release_under_load_and_there_is_no_way_back() {
                     }
                     cluster.node(seat).program.clone_from(&program);
                 }
+                (seat, "touch /var/lib/dstack-kms/accept-share-loss") => {
+                    std::fs::write(cluster.node(seat).data_dir().join("accept-share-loss"), "").unwrap();
+                }
                 (seat, "systemctl restart dstack-kms") => {
                     assert!(cluster.node(seat).terminate(ENDING).unwrap().unwrap().success());
                     cluster.node(seat).start().unwrap();

@@ -7,6 +7,7 @@
 //! Source: ADR 0068.
 
 mod machine;
+pub(super) mod may_remove;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -96,9 +97,7 @@ struct Verified<'a> {
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let up = arguments.folder.as_path();
-    let unreadable = |why: &str| Failure::unable(format!("{} is no folder of `dstack deploy`: {why}", up.display()), "give its --out");
-    let text = files::read(&up.join(IDENTITY_FILE), FILE_BYTES_MAX).map_err(|failure| unreadable(failure.what()))?;
-    let identity: Identity = serde_json::from_slice(&text).map_err(|error| unreadable(&error.to_string()))?;
+    let identity = read_identity(up)?;
     let key =
         arguments.key.as_deref().filter(|_| !arguments.dry_run && !arguments.check).map(|path| operator(path, &identity)).transpose()?;
     let machines = identity.nodes.iter().map(|expected| Machine::of(up, expected)).collect::<Result<Vec<_>, _>>()?;
@@ -167,6 +166,12 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     init::run(&init::Arguments::first(cluster, arguments.timeout, up.join(PIN_FILE)))
         .map_err(|failure| failure.with_stdout(out.clone()))?;
     Ok(format!("{out}pin={}\nstate=formed\n", up.join(PIN_FILE).display()))
+}
+
+fn read_identity(up: &Path) -> Result<Identity, Failure> {
+    let unreadable = |why: &str| Failure::unable(format!("{} is no folder of `dstack deploy`: {why}", up.display()), "give its --out");
+    let text = files::read(&up.join(IDENTITY_FILE), FILE_BYTES_MAX).map_err(|failure| unreadable(failure.what()))?;
+    serde_json::from_slice(&text).map_err(|error| unreadable(&error.to_string()))
 }
 
 fn operator(path: &Path, identity: &Identity) -> Result<OperatorKey, Failure> {

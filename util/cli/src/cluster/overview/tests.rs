@@ -16,7 +16,7 @@ fn healthy(seat: u16) -> Value {
             "epoch": 4, "epoch_age_s": 3720, "epochs_kept": 1, "refresh_requested": false, "dealers": [1, 2, 3], "ceremony": null,
             "not_live": [], "convicted": [], "failing": {}, "unerased": {},
         },
-        "state": { "size": 55012, "apps": 12, "pending_actions": 1, "log_time_ms": 4000 * DAY_S, "backup": { "proved_ms": 1000 * DAY_S } },
+        "state": { "formation": "formed", "size": 55012, "apps": 12, "pending_actions": 1, "log_time_ms": 4000 * DAY_S, "backup": { "proved_ms": 1000 * DAY_S } },
     })
 }
 
@@ -30,17 +30,38 @@ pub(in crate::cluster) fn three(change: impl Fn(u16, &mut Value)) -> Overview {
             status => NodeRow::reported(seat, &address, status),
         }
     };
-    Overview::of_rows("6d9fac13".repeat(8), 2, 2, (1..=3).map(row).collect())
+    Overview::of_rows("6d9fac13".repeat(8), 3, 2, 2, (1..=3).map(row).collect())
 }
 
 #[test]
 fn one_node_cannot_make_an_outage_look_like_service() {
     let verdict = |change: fn(u16, &mut Value)| three(change).verdict;
     assert_eq!(verdict(|_, _| {}), Verdict::Serves);
-    assert_eq!(verdict(|seat, status| status["ready"] = json!(seat != 1)), Verdict::Serves);
-    assert_eq!(verdict(|seat, status| status["ready"] = json!(seat == 1)), Verdict::Unknown);
+    assert_eq!(verdict(|seat, status| status["ready"] = json!(seat != 1)), Verdict::Degraded);
+    assert_eq!(verdict(|seat, status| status["ready"] = json!(seat == 1)), Verdict::Down);
     assert_eq!(verdict(|_, status| status["ready"] = json!("true")), Verdict::Down);
-    assert_eq!(verdict(|_, status| *status = Value::Null), Verdict::Unknown);
+    assert_eq!(verdict(|_, status| *status = Value::Null), Verdict::Down);
+}
+
+#[test]
+fn shares_are_lost_only_if_too_few_can_be_left() {
+    // A node has its share, has restarted without it, is new, is in a key generation, or is silent.
+    let verdict = |nodes: &str| {
+        let overview = three(|seat, status| {
+            status["ready"] = json!(false);
+            match nodes.as_bytes()[usize::from(seat) - 1] {
+                b's' => {}
+                b'r' => (status["state"], status["share_gone"]) = (json!({ "formation": "awaiting-genesis" }), json!(true)),
+                b'n' => status["state"] = json!({ "formation": "awaiting-genesis" }),
+                b'k' => status["state"] = json!({ "formation": "awaiting-root" }),
+                _ => *status = Value::Null,
+            }
+        });
+        overview.verdict
+    };
+    assert_eq!(["rrr", "srr", "rr-", "snn"].map(verdict), [Verdict::SharesLost; 4]);
+    assert_eq!(["sr-", "r--", "ssr", "sn-"].map(verdict), [Verdict::Down; 4]);
+    assert_eq!(["nnn", "n--", "kkn", "krr"].map(verdict), [Verdict::Forming; 4]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ import {
 
 // Cluster
 
-export const verdictTone = ({ verdict }) => (verdict === 'SERVES' ? 'good' : verdict === 'DOWN' ? 'bad' : 'warn');
+export const verdictTone = ({ verdict }) => (verdict === 'SERVES' ? 'good' : ['DOWN', 'SHARES LOST'].includes(verdict) ? 'bad' : 'warn');
 
 /** The region that each address reported last, so that a silent node stays in its place. */
 const regions = new Map();
@@ -41,6 +41,7 @@ function clusterMap(overview) {
       tile('Collateral', expiresText, 'until it expires', expiresText === 'expired' ? 'bad' : 'plain'),
       tile('Backup', proved == null ? 'none' : `${duration(proved)} ago`, 'proved by custodians', proved == null ? 'warn' : 'plain'),
     ),
+    overview.next != null && h('p.card', `Next: ${overview.next}`),
     overview.findings.length > 0 && h('ul.card.findings', overview.findings.map((finding) => h('li', finding))),
     h('div.regions', names.map((name) => region(name, nodes.filter((node) => regionOf(node) === name), overview, names.length > 1))),
   ];

@@ -228,7 +228,7 @@ fn the_pending_change(browser: &Browser, scene: &Scene) {
 fn a_node_that_hangs_blanks_no_view(browser: &Browser, scene: &mut Scene) {
     scene.cluster.node(1).pause().unwrap();
     browser.click("Cluster");
-    browser.sees("main", &["SERVES", "2 of 3 nodes ready", "0 may fail"]);
+    browser.sees("main", &["DEGRADED", "2 of 3 nodes ready", "0 may fail"]);
     browser.sees(".region:first-child", &["eu-west", "no answer"]);
     browser.click("Requests");
     browser.sees("main", &["are not counted", "Released per minute"]);

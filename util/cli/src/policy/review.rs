@@ -1,0 +1,158 @@
+//! The checks of an action against the cluster's state, before an operator signs it.
+//!
+//! The nodes apply whatever enough operators sign, and they cannot tell a slip from a decision. So the proposer's tool and that of each
+//! approver look for the slips that would lose keys, data or control. Each is refused with a sentence that says what would be lost, unless
+//! `--accept` names it. Source: ADR 0080.
+
+use std::collections::BTreeSet;
+
+use clap::{Args, ValueEnum};
+use dstack_ledger::seating::Standing;
+use dstack_protocol::governance::{Action, ActionKind, Object, OperatorsBody};
+use dstack_protocol::policy::AppPolicy;
+use dstack_protocol::printable::line;
+use dstack_protocol::roster::Roster;
+use dstack_protocol::{AppId, Seat, Wire as _};
+
+use super::entry::ADVICE_TIMEOUT;
+use super::{operators, registry, roster};
+use crate::cluster::{seat_list, survey};
+use crate::failure::{CommandResult, Failure};
+use crate::nodes::{COMMAND_TIMEOUT, Nodes, block_on};
+
+/// A likely slip that an operator may also mean.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Risk {
+    /// A new app id has the name or a compose hash of another app, and gets other keys.
+    SeparateApp,
+    /// A seat moves to an address at which this machine does not reach its node.
+    UnreachedAddress,
+    /// A seat leaves whose node runs, while one stays whose node does not answer.
+    SilentMember,
+}
+
+/// The risks that the operator takes.
+#[derive(Args, Debug, Clone)]
+pub(crate) struct Accepted {
+    /// Sign despite the risk that a refusal has named; --yes accepts none.
+    #[arg(long = "accept", value_name = "RISK", value_delimiter = ',', hide_possible_values = true)]
+    risks: Vec<Risk>,
+}
+
+struct Finding {
+    risk: Risk,
+    /// What would be lost.
+    what: String,
+    /// What was probably meant.
+    instead: String,
+}
+
+/// Returns further lines for `signer` to read. An operator who signs offline gets only the checks that need no node.
+pub(super) fn review(nodes: &Nodes, action: &Action, signer: &[u8; 32], accepted: &Accepted) -> CommandResult {
+    let undecodable = |error| Failure::wrong(format!("the action's body: {error}"), "do not sign it");
+    let findings = match (action.kind, &action.object) {
+        (ActionKind::SetOperators, _) => {
+            return operators::review(&nodes.folder, &OperatorsBody::decode(&action.body).map_err(undecodable)?, signer);
+        }
+        _ if nodes.is_offline => Vec::new(),
+        (ActionKind::SetAppPolicy, Object::App(app_id)) => {
+            block_on(of_app(nodes, *app_id, &AppPolicy::decode(&action.body).map_err(undecodable)?))?
+        }
+        (ActionKind::Revoke, Object::App(_)) => return Ok(of_revocation(nodes, &action.object)),
+        (ActionKind::SetRoster, _) => block_on(of_roster(nodes, &Roster::decode(&action.body).map_err(undecodable)?))?,
+        _ => Vec::new(),
+    };
+    let mut text = String::new();
+    for Finding { risk, what, instead } in findings {
+        if !accepted.risks.contains(&risk) {
+            let name = risk.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
+            return Err(Failure::wrong(what, format!("{instead}; if you mean it, give --accept {name}")));
+        }
+        text += &format!("warning: {what}\n");
+    }
+    Ok(text)
+}
+
+/// An app's keys derive from its id, and `dstack app measure` prints another id for each version.
+async fn of_app(nodes: &Nodes, app_id: AppId, policy: &AppPolicy) -> Result<Vec<Finding>, Failure> {
+    if registry::Standing::of(nodes, &Object::App(app_id), COMMAND_TIMEOUT).await?.policy.is_some() {
+        return Ok(Vec::new());
+    }
+    // Adopted apps all have the name and the hashes of the delegation.
+    let apps = registry::apps(nodes, COMMAND_TIMEOUT).await?;
+    let mut twin = apps.into_iter().find(|app| !app.adopted && app.name.as_ref() == Some(&policy.name)).map(|app| (app, "the name"));
+    for hash in &policy.compose_hashes {
+        if twin.is_none() {
+            let allowing = registry::allowing(nodes, hash, COMMAND_TIMEOUT).await?;
+            twin = allowing.into_iter().find(|app| !app.adopted).map(|app| (app, "a compose hash"));
+        }
+    }
+    let finding = twin.map(|(app, shared)| Finding {
+        risk: Risk::SeparateApp,
+        what: format!(
+            "{app_id} is a new app with {shared} of app {} (\"{}\"); it gets OTHER KEYS, which open none of that app's data",
+            app.app_id,
+            line(app.name.as_deref().unwrap_or_default())
+        ),
+        instead: format!("for a new version of that app, run `dstack app add-version {} --compose-hash HASH`", app.app_id),
+    });
+    Ok(finding.into_iter().collect())
+}
+
+/// The revocation of a mistyped id is applied too, and the operator would believe the app stopped. It is only a warning, because nothing may
+/// hold a revocation up, and because one also voids a pending registration.
+fn of_revocation(nodes: &Nodes, app: &Object) -> String {
+    match block_on(registry::Standing::of(nodes, app, ADVICE_TIMEOUT)) {
+        Ok(standing) if standing.policy.is_none() && standing.pending.is_empty() => {
+            "warning: no app with this id is registered, so this STOPS NO GUEST that has keys; see `dstack app list`\n".to_owned()
+        }
+        _ => String::new(),
+    }
+}
+
+async fn of_roster(nodes: &Nodes, next: &Roster) -> Result<Vec<Finding>, Failure> {
+    let (present, seating) = roster::in_force(nodes, COMMAND_TIMEOUT).await?;
+    let members = seating.standings().into_iter().filter(|(_, standing)| *standing == Standing::Member);
+    let members: BTreeSet<Seat> = members.map(|(seat, _)| seat).collect();
+    let mut findings = Vec::new();
+
+    // The nodes give up the old address at once. If they then lack a majority, the log cannot take the correction.
+    let (mut moved, grants) = (BTreeSet::new(), next.seats.iter().map(|listing| &listing.grant));
+    for grant in grants.filter(|grant| members.contains(&grant.seat)) {
+        if present.listing(grant.seat).is_none_or(|old| old.grant.address == grant.address) {
+            continue;
+        }
+        moved.insert(grant.seat);
+        let got = match survey::status(nodes, &grant.address).await {
+            Ok(answer) if answer.identity.platform_identity() == grant.platform_identity => continue,
+            Ok(_) => "the node of another seat answers there".to_owned(),
+            Err(error) => line(&error.to_string()),
+        };
+        findings.push(Finding {
+            risk: Risk::UnreachedAddress,
+            what: format!("the cluster would lose seat {}, whose node does not answer at {}: {got}", grant.seat, grant.address),
+            instead: "make the node answer at the new address first".to_owned(),
+        });
+    }
+
+    let (staying, leaving): (Vec<Seat>, Vec<Seat>) = members.iter().partition(|seat| next.listing(**seat).is_some());
+    if leaving.is_empty() {
+        return Ok(findings);
+    }
+    let reports = survey::ask(nodes).await?;
+    let running = Vec::from_iter(leaving.iter().map(|seat| seat.0).filter(|seat| reports.contains_key(seat)));
+    let silent = staying.iter().filter(|seat| !moved.contains(seat) && !reports.contains_key(&seat.0));
+    let silent = Vec::from_iter(silent.map(|seat| seat.0));
+    if !running.is_empty() && !silent.is_empty() {
+        findings.push(Finding {
+            risk: Risk::SilentMember,
+            what: format!(
+                "this gives up {} for good although it runs, and keeps {}, which does not answer",
+                seat_list(&running),
+                seat_list(&silent)
+            ),
+            instead: "compare the seat numbers with `dstack status`, or start the silent node first".to_owned(),
+        });
+    }
+    Ok(findings)
+}
