@@ -9,6 +9,9 @@ use dstack_secret::SecretBytes;
 
 use crate::failure::Failure;
 
+/// The beginning of an operator's key file.
+pub(crate) const SECRET_PREFIX: &str = "DSTACK-OPERATOR-SECRET-KEY-1:";
+
 /// Reads a whole file of at most `bytes_max`.
 pub(crate) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Failure> {
     let unreadable = |error: std::io::Error| Failure::unable(format!("cannot read {}: {error}", path.display()), "check the path");
@@ -102,7 +105,7 @@ fn link_new(draft: &Path, path: &Path) -> io::Result<()> {
 
 /// Whether the file begins like the key file of an operator or a custodian.
 fn holds_secret_key(path: &Path) -> bool {
-    let marks = [crate::operator::SECRET_PREFIX, "DSTACK-CUSTODIAN-KEY-", "age-encryption.org/", "-----BEGIN AGE ENCRYPTED"];
+    let marks = [SECRET_PREFIX, "DSTACK-CUSTODIAN-KEY-", "age-encryption.org/", "-----BEGIN AGE ENCRYPTED"];
     let begins_with = |mark: &str| {
         let mut beginning = vec![0; mark.len()];
         File::open(path).and_then(|mut file| file.read_exact(&mut beginning)).is_ok() && beginning == mark.as_bytes()

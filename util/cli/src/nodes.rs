@@ -34,6 +34,8 @@ const ADDRESSES_MAX: usize = 8;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a command keeps retrying.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout of queries that only inform the operator.
+pub(crate) const ADVICE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two rounds over all nodes.
 pub(crate) const PAUSE: Duration = Duration::from_millis(500);
 

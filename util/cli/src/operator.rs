@@ -21,9 +21,7 @@ use dstack_secret::{Secret, SecretBytes};
 use ed25519_dalek::{Signer as _, SigningKey};
 
 use crate::failure::{CommandResult, Failure};
-use crate::files;
-
-pub(crate) const SECRET_PREFIX: &str = "DSTACK-OPERATOR-SECRET-KEY-1:";
+use crate::files::{self, SECRET_PREFIX};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {

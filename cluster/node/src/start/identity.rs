@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use dstack_actors::ports::Evidence;
 use dstack_protocol::{ClusterId, NodeIndex, UnixMillis};
 use dstack_ratls::{CertifiedIdentity, RatlsError};
@@ -16,7 +16,6 @@ use dstack_tee::Device;
 use dstack_threshold::node_key::NodeKey;
 use dstack_threshold::share_file::{SealingKey, ShareName, nonce_of};
 
-use super::data_folder;
 use crate::adapters::files::{Sealer, fresh_nonce, move_aside, write_durably};
 use crate::config::Config;
 
@@ -28,6 +27,18 @@ pub(crate) const NODE_KEY_FILE: &str = "node-key.sealed";
 /// Takes the place of the sealed key where nothing can be sealed, and holds the public key. Without it, nodes that have all lost their
 /// memory would form a new cluster with new roots, instead of waiting for a recovery.
 const USED_KEY_FILE: &str = "node-key.used";
+
+/// The node key does not open with this build on this machine.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{}: {reason}. This folder was written by other code or on another machine; start it there. To join with a new key and without a share, \
+     make the file accept-share-loss in it, or move it away and give --accept-share-loss",
+    path.display()
+)]
+pub(super) struct SealedByOther {
+    path: PathBuf,
+    reason: String,
+}
 
 pub(crate) struct Identity {
     device: Arc<dyn Device>,
@@ -147,15 +158,7 @@ fn node_key(config: &Config, cluster_id: &ClusterId, sealing: Option<&Sealer>) -
             tracing::warn!(reason = %error, path = ?aside, "the data folder was sealed by another image; this node joins with a new key");
             Ok((NodeKey::new(fresh()?), KeyFile { path, sealing, written: Mutex::default(), is_first }))
         }
-        Err(_) if data_folder::has_consent(data_dir) => {
-            data_folder::set_aside(data_dir)?;
-            Ok((NodeKey::new(fresh()?), KeyFile { path, sealing, written: Mutex::default(), is_first: true }))
-        }
-        Err(error) => bail!(
-            "{}: {error}. This folder was written by other code or on another machine; start it there. To join with a new key and without a \
-             share, make the file accept-share-loss in it, or move it away and give --accept-share-loss",
-            path.display()
-        ),
+        Err(error) => Err(SealedByOther { path, reason: error.to_string() }.into()),
     }
 }
 

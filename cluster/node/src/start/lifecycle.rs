@@ -27,7 +27,7 @@ use tracing::{info, warn};
 use super::assembly::{Kept, assemble, threads};
 use super::check::{definition, wrong_machine};
 use super::exit_status::FatalError;
-use super::identity::Identity;
+use super::identity::{Identity, SealedByOther};
 use super::systemd::{self, NativeSocket};
 use super::{boot_record, data_folder, forming, store};
 use crate::activity::CountingVerifier;
@@ -70,7 +70,14 @@ pub(crate) async fn run(config: Config, socket: NativeSocket, metrics: Metrics, 
     let definition = definition(&config)?;
     let identity = {
         let (config, lineage_id) = (config.clone(), definition.lineage_id());
-        tokio::task::spawn_blocking(move || Identity::open(&config, &lineage_id)).await.context("device thread")??
+        let open = move || match Identity::open(&config, &lineage_id) {
+            Err(error) if error.is::<SealedByOther>() && data_folder::has_consent(&config.data_dir) => {
+                data_folder::set_aside(&config.data_dir)?;
+                Identity::open(&config, &lineage_id)
+            }
+            opened => opened,
+        };
+        tokio::task::spawn_blocking(open).await.context("device thread")??
     };
     if data_folder::has_consent(&config.data_dir) {
         data_folder::use_consent(&config.data_dir)?;

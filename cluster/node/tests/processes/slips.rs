@@ -89,6 +89,7 @@ fn no_single_slip_costs_a_cluster_that_cannot_seal_its_keys() {
         &mut cluster;
         a_second_node_on_a_live_folder_changes_nothing,
         a_failed_write_leaves_no_file_and_no_write_replaces_a_key,
+        a_wrong_cluster_and_a_wrong_seat_are_refused,
         a_new_operator_has_shown_that_the_key_signs,
         a_new_version_keeps_the_keys_of_its_app,
         a_seat_moves_only_to_where_its_node_answers_and_a_file_undoes_a_forced_move,
@@ -120,6 +121,14 @@ fn a_failed_write_leaves_no_file_and_no_write_replaces_a_key(cluster: &mut Clust
     }
     assert_eq!((dir.read_dir().unwrap().count(), std::fs::read_to_string(dir.join("old.json")).unwrap()), (1, "old".to_owned()));
     check(cluster, &format!("{measure} --force --out operator-1.key"), 2, "holds a secret key");
+}
+
+fn a_wrong_cluster_and_a_wrong_seat_are_refused(cluster: &mut Cluster) {
+    // The same plan gives another cluster on the same machines.
+    check(cluster, "cluster plan --plan plan.toml --out other", 0, "cluster_id=");
+    check(cluster, "cluster may-stop 1 --genesis other", 3, "a node of another cluster");
+    check(cluster, &format!("policy revoke --seat 2 --genesis other {ALICE}"), 1, "WRONG_CLUSTER");
+    check(cluster, &format!("policy revoke --seat 4 {ALICE}"), 2, "never had a seat 4");
 }
 
 fn a_new_operator_has_shown_that_the_key_signs(cluster: &mut Cluster) {

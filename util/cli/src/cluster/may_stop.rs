@@ -147,6 +147,7 @@ mod tests {
     fn check(n: u16, changed: u16, change: fn(&mut Report)) -> Result<usize, String> {
         let resharing = Some(Resharing { epoch: 7, dealers: (1..=n).collect(), ..Resharing::default() });
         let healthy = Report {
+            cluster_id: String::new(),
             ready: true,
             role: Role::Holder,
             alarms: Vec::new(),

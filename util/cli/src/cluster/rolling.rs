@@ -135,6 +135,10 @@ impl Rolling {
             }
             Ok((before, is_done))
         })?;
+        if matches!(goal, Goal::Restarted { .. }) && before.as_ref().is_some_and(|report| report.started_ms.is_none()) {
+            let what = format!("seat {seat} runs an earlier release, whose restart cannot be observed");
+            return Err(Failure::wrong(what, "upgrade it, or restart it by hand after `dstack cluster may-stop`"));
+        }
         if !is_done {
             self.command(grant)?;
         }

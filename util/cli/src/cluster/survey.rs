@@ -25,6 +25,8 @@ pub(crate) type Reports = BTreeMap<u16, Report>;
 /// The members of a status document that concern shares.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Report {
+    #[serde(default)]
+    pub(super) cluster_id: String,
     pub(super) ready: bool,
     pub(super) role: Role,
     pub(super) alarms: Vec<Alarm>,
@@ -109,7 +111,10 @@ async fn ask_one(nodes: &Nodes, address: &str) -> Result<([u8; 32], (u16, Report
     let unable = |what: &str| Failure::unable(format!("{address}: {}", line(what)), "see `dstack cluster status`");
     let answer = status(nodes, address).await.map_err(|error| error.failure())?;
     let seat = nodes.folder.seat_of(&answer.identity).ok_or_else(|| unable("its machine has no seat"))?;
-    let report = serde_json::from_slice(&answer.body).map_err(|error| unable(&format!("unknown form of status: {error}")))?;
+    let report: Report = serde_json::from_slice(&answer.body).map_err(|error| unable(&format!("unknown form of status: {error}")))?;
+    if report.cluster_id != nodes.folder.cluster_id.to_string() {
+        return Err(unable(&format!("it is a node of another cluster, {:.64}", report.cluster_id)));
+    }
     let measurements = answer.identity.allowed_names(|_| true).map(|name| name.measurement).collect();
     Ok((answer.identity.device_id(), (seat.0, Report { measurements, ..report })))
 }

@@ -10,8 +10,8 @@ use dstack_protocol::{Refusal, RefusalCode};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 
 use super::proposal::{self, Proposal};
-use super::review::{Accepted, review};
-use super::{description, entry, operators};
+use super::review::{Accepted, learn_proofs, review};
+use super::{description, entry};
 use crate::args;
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{NodeArguments, Nodes, block_on};
@@ -83,7 +83,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     if arguments.entry.is_none() {
         shown += &super::pending::difference(&nodes, action);
     }
-    operators::learn(&nodes.folder, &arguments.proofs)?;
+    learn_proofs(&nodes.folder, &arguments.proofs)?;
     shown += &review(&nodes, action, &key.public_key(), &arguments.accepted).map_err(|it| it.with_stdout(shown.clone()))?;
     crate::audit::prune::check_archive(&nodes.folder, action, arguments.archive.as_deref()).map_err(|it| it.with_stdout(shown.clone()))?;
     if arguments.dry_run {

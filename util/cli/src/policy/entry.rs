@@ -15,7 +15,7 @@ use super::review::{Accepted, review};
 use super::{description, list, proposal};
 use crate::args;
 use crate::failure::{CommandResult, Failure};
-use crate::nodes::{COMMAND_TIMEOUT, NodeArguments, Nodes, PAUSE, block_on};
+use crate::nodes::{ADVICE_TIMEOUT, COMMAND_TIMEOUT, NodeArguments, Nodes, PAUSE, block_on};
 use crate::operator::{OperatorKey, Yes, consent};
 use crate::{files, landmark};
 
@@ -60,9 +60,6 @@ impl ActionArguments {
         now.plus_ms(u64::try_from(self.valid_for.as_millis()).unwrap_or(u64::MAX))
     }
 }
-
-/// Timeout of queries that only inform the operator.
-pub(super) const ADVICE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builds an action, asks for confirmation, signs it, and submits it or writes it to a file.
 pub(crate) fn propose(nodes: &Nodes, arguments: &ActionArguments, kind: ActionKind, object: Object, body: Vec<u8>) -> CommandResult {

@@ -15,13 +15,12 @@ use futures::StreamExt as _;
 use serde::{Deserialize, Serialize};
 
 use super::description::{self, Field};
-use super::entry::ADVICE_TIMEOUT;
 use super::progress::APART_MS_MAX;
 use super::registry::Standing;
 use super::{proposal, roster};
 use crate::args;
 use crate::failure::Failure;
-use crate::nodes::{Nodes, block_on};
+use crate::nodes::{ADVICE_TIMEOUT, Nodes, block_on};
 
 /// Most actions that are fetched at a time.
 const FETCHES_MAX: usize = 4;

@@ -5,6 +5,7 @@
 //! `--accept` names it. Source: ADR 0080.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use dstack_ledger::seating::Standing;
@@ -14,11 +15,11 @@ use dstack_protocol::printable::line;
 use dstack_protocol::roster::Roster;
 use dstack_protocol::{AppId, Seat, Wire as _};
 
-use super::entry::ADVICE_TIMEOUT;
-use super::{operators, registry, roster};
-use crate::cluster::{seat_list, survey};
+use super::{registry, roster};
+use crate::cluster::{ClusterFolder, seat_list, survey};
 use crate::failure::{CommandResult, Failure};
-use crate::nodes::{COMMAND_TIMEOUT, Nodes, block_on};
+use crate::nodes::{ADVICE_TIMEOUT, COMMAND_TIMEOUT, Nodes, block_on};
+use crate::operator::proof::Proof;
 
 /// A likely slip that an operator may also mean.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -52,13 +53,17 @@ pub(super) fn review(nodes: &Nodes, action: &Action, signer: &[u8; 32], accepted
     let undecodable = |error| Failure::wrong(format!("the action's body: {error}"), "do not sign it");
     let findings = match (action.kind, &action.object) {
         (ActionKind::SetOperators, _) => {
-            return operators::review(&nodes.folder, &OperatorsBody::decode(&action.body).map_err(undecodable)?, signer);
+            return of_operators(&nodes.folder, &OperatorsBody::decode(&action.body).map_err(undecodable)?, signer);
         }
         _ if nodes.is_offline => Vec::new(),
         (ActionKind::SetAppPolicy, Object::App(app_id)) => {
             block_on(of_app(nodes, *app_id, &AppPolicy::decode(&action.body).map_err(undecodable)?))?
         }
         (ActionKind::Revoke, Object::App(_)) => return Ok(of_revocation(nodes, &action.object)),
+        (ActionKind::Revoke, Object::Seat(seat)) if nodes.folder.directory.grants().iter().all(|grant| grant.seat < *seat) => {
+            let what = format!("the cluster never had a seat {seat}, so this would stop no node, and shut out a later one");
+            return Err(Failure::usage(what, "see `dstack cluster members`"));
+        }
         (ActionKind::SetRoster, _) => block_on(of_roster(nodes, &Roster::decode(&action.body).map_err(undecodable)?))?,
         _ => Vec::new(),
     };
@@ -155,4 +160,41 @@ async fn of_roster(nodes: &Nodes, next: &Roster) -> Result<Vec<Finding>, Failure
         });
     }
     Ok(findings)
+}
+
+/// Verifies proof files, keeps them in the folder, and returns their keys.
+pub(super) fn learn_proofs(folder: &ClusterFolder, proofs: &[PathBuf]) -> Result<Vec<[u8; 32]>, Failure> {
+    let learn_one = |path: &PathBuf| {
+        let proof = Proof::load(path, &folder.cluster_id)?;
+        proof.remember(folder).map(|()| proof.key)
+    };
+    proofs.iter().map(learn_one).collect()
+}
+
+/// The difference from the operators in force, for `signer` to read. Fails if a new key has no proof.
+fn of_operators(folder: &ClusterFolder, next: &OperatorsBody, signer: &[u8; 32]) -> CommandResult {
+    let present = folder.directory.operators();
+    let described = |key: &[u8; 32]| {
+        let name = Proof::known(folder, key).map(|proof| format!(" {}", proof.name)).unwrap_or_default();
+        format!("{}{name}{}", hex::encode(key), if key == signer { " (YOUR OWN KEY)" } else { "" })
+    };
+    let mut text = "compared with the operators in force:\n".to_owned();
+    if (present.k, present.r) != (next.k, next.r) {
+        text += &format!("- approvals     {} for a change, {} for a revocation\n", present.k, present.r);
+        text += &format!("+ approvals     {} for a change, {} for a revocation\n", next.k, next.r);
+    }
+    for key in present.keys.iter().filter(|key| !next.operators.contains(key)) {
+        text += &format!("- operator      {}\n", described(key));
+    }
+    for key in next.operators.iter().filter(|key| !present.keys.contains(*key)) {
+        if Proof::known(folder, key).is_none() {
+            let what = format!("nobody has shown that the new key {} can sign", hex::encode(key));
+            return Err(Failure::wrong(what, "have its owner run `dstack operator prove`, and give that file as --proof"));
+        }
+        text += &format!("+ operator      {}\n", described(key));
+    }
+    if usize::from(next.k) == next.operators.len() {
+        text += "warning: every key must sign, so after the loss of one nothing can ever be changed again\n";
+    }
+    Ok(text)
 }
