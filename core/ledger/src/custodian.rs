@@ -3,7 +3,7 @@
 //! Never: returns a share; decides whom to trust. The caller of [`deal`] must have verified who the new holders are.
 //! Source: threshold.md §7; ADR 0043.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dstack_protocol::ceremony::{CeremonyKind, Message, MessageKind};
 use dstack_protocol::custodians::ProveBody;
@@ -27,7 +27,9 @@ pub fn extract(definition: &ClusterDefinition, state: &State) -> State {
     blank.upgrade(state.format.max(blank.format));
     let attempt = state.attempt.as_ref().filter(|attempt| attempt.open.what == CeremonyKind::Recovery);
     let dealers = state.packages.values().flat_map(|package| &package.attempt.open.dealers);
-    let nodes = dealers.chain(state.seats.values().map(|row| &row.index));
+    let nodes: BTreeSet<&NodeIndex> = dealers.chain(state.seats.values().map(|row| &row.index)).collect();
+    // The dealers have signed with keys from these.
+    let renewals = state.renewals.iter().filter(|(_, row)| row.renewal.keys.keys().any(|index| nodes.contains(index)));
     let of_cluster = |object: &Object| !matches!(object, Object::App(_) | Object::Apps | Object::Chain | Object::Shares | Object::AuditLog);
     let rows = |rows: &Table<Object, ProofRow>| {
         rows.iter().filter(|row| of_cluster(row.0)).map(|(object, row)| (object.clone(), row.clone())).collect()
@@ -47,7 +49,8 @@ pub fn extract(definition: &ClusterDefinition, state: &State) -> State {
         latest_beacon: state.latest_beacon,
         seating: state.seating.clone(),
         seats: state.seats.clone(),
-        admissions: nodes.filter_map(|index| Some((*index, state.admissions.get(index)?.clone()))).collect(),
+        admissions: nodes.iter().filter_map(|index| Some((**index, state.admissions.get(index)?.clone()))).collect(),
+        renewals: renewals.map(|(name, row)| (*name, row.clone())).collect(),
         attempt: attempt.cloned(),
         roots: state.roots.clone(),
         resharing: state.resharing.clone(),

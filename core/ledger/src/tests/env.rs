@@ -164,7 +164,7 @@ fn no_snapshot_makes_a_published_key_of_a_live_app_droppable() {
         crate::history::lost_keys(&own, &next).contains(&APP)
     };
     assert!(!is_lost(|_| {}));
-    assert!(is_lost(|next| drop(next.apps.remove(&APP))));
+    assert!(is_lost(|next| next.apps.retain(|_, _| false)));
     assert!(is_lost(|next| {
         next.rotation.app_epochs.insert(APP, 2);
         next.rotation.env_keys.retain(|_, _| false);
