@@ -12,7 +12,7 @@ use std::time::Duration;
 use dstack_guard::{Challenge, VerifiedJoins, doubtful_dealers};
 use dstack_ledger::runs::Runs;
 use dstack_protocol::ceremony::{CeremonyKind, Message, MessageKind, Open, ReadyBody};
-use dstack_protocol::state::State;
+use dstack_protocol::state::{AttemptRow, State};
 use dstack_protocol::{Generation, NodeIndex, Refusal, RefusalCode, Wire as _};
 use dstack_threshold::dkg::{Checked, RootRun, Stage};
 use dstack_threshold::share::ShareId;
@@ -146,7 +146,8 @@ impl Participation {
                 _ => continue,
             };
             if !kinds.iter().any(|kind| self.bodies.contains_key(&(run.inst(), *kind))) {
-                let made = self.make(parts, &runs, run, ShareId { index, generation: *generation, epoch: self.open.new_epoch })?;
+                let made =
+                    self.make(parts, &attempt.row, &runs, run, ShareId { index, generation: *generation, epoch: self.open.new_epoch })?;
                 self.bodies.extend(made.into_iter().map(|(kind, body)| ((run.inst(), kind), body)));
             }
             for (kind, body) in kinds.iter().filter_map(|kind| Some((*kind, self.bodies.get(&(run.inst(), *kind))?))) {
@@ -167,13 +168,13 @@ impl Participation {
     ///
     /// Only sharings of which this node has received a share are trusted. A forger could otherwise copy the commitments of the real ones,
     /// and so have this node take the real shares from its disk.
-    fn accept(&self, parts: &Parts, runs: &[(Generation, RootRun)]) -> Result<(), Refusal> {
+    fn accept(&self, parts: &Parts, attempt: &AttemptRow, runs: &[(Generation, RootRun)]) -> Result<(), Refusal> {
         let (challenge, verified) = self.checked();
         let received = |run: &RootRun| Some(run.dealt()?.transcript).filter(|transcript| self.received.contains(transcript));
         let made = runs.iter().map(|(generation, run)| Some(((*generation, run.root()), received(run)?))).collect();
         let record = read(&*parts.log, |state| {
             let mut guard = parts.shares.guard_mut();
-            guard.receive(state, &parts.cluster_id, &self.open, challenge, &verified, made).map(|()| guard.record())
+            guard.receive(state, &parts.cluster_id, attempt, challenge, &verified, made).map(|()| guard.record())
         })??;
         let saved = record.map_or(Ok(()), |record| (parts.save_trust)(&record));
         saved.map_err(|reason| Refusal::new(RefusalCode::Internal, "a stored record of the trusted sharings", reason))
@@ -183,6 +184,7 @@ impl Participation {
     fn make(
         &mut self,
         parts: &Parts,
+        attempt: &AttemptRow,
         runs: &[(Generation, RootRun)],
         run: &RootRun,
         id: ShareId,
@@ -211,7 +213,7 @@ impl Participation {
         if let Ok((Checked::Ready(_), Some(_))) = received {
             self.received.extend(run.dealt().map(|dealt| dealt.transcript));
         }
-        self.accept(parts, runs)?;
+        self.accept(parts, attempt, runs)?;
         Ok(match received.map_err(|error| Refusal::new(RefusalCode::Internal, "sub-shares for this node", error.to_string()))? {
             (Checked::Ready(ready), Some(share)) => {
                 shares::store(parts, root, id, share)?;

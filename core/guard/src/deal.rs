@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dstack_ledger::commands::{ceremony, epochs};
-use dstack_ledger::runs::{Replay, check_signature};
+use dstack_ledger::runs::{Replay, check_signature, names};
 use dstack_ledger::view;
 use dstack_protocol::binding::{self, JoinBinding, ReportData};
 use dstack_protocol::ceremony::{CeremonyKind, JoinBody, MessageKind, Open};
@@ -153,7 +153,7 @@ impl Guard {
         Ok(DealPermit { insts: replay.insts().collect() })
     }
 
-    /// Decides whether this node accepts a share of the attempt `open`, and so says that it is Ready. `made` has the transcripts of all
+    /// Decides whether this node accepts a share of the attempt that it has `seen`, or complains. `made` has the transcripts of all
     /// its runs, once this node's sub-shares have verified in each. This process then trusts the sharings that the attempt puts in force.
     ///
     /// # Errors
@@ -162,13 +162,22 @@ impl Guard {
         &mut self,
         state: &State,
         cluster_id: &ClusterId,
-        open: &Open,
+        seen: &AttemptRow,
         challenge: Option<Challenge>,
         verified: &VerifiedJoins,
         made: Option<BTreeMap<(Generation, RootTag), [u8; 32]>>,
     ) -> Result<(), Refusal> {
-        let Some(attempt) = state.attempt.as_ref().filter(|attempt| attempt.open == *open) else { return refuse("an open attempt") };
+        // A snapshot may have come since the caller checked the Deals against their sources.
+        let is_seen = |attempt: &&AttemptRow| (&attempt.open, &attempt.sources, &attempt.joins) == (&seen.open, &seen.sources, &seen.joins);
+        let Some(attempt) = state.attempt.as_ref().filter(is_seen) else { return refuse("an open attempt") };
         check_recipients(state, cluster_id, attempt, verified)?;
+
+        // A share is stored under its generation and epoch, so the new one would take the place of one in force.
+        let replaces =
+            |name| state.roots.get(name).is_some_and(|row| attempt.open.what == CeremonyKind::Dkg || row.epoch >= attempt.open.new_epoch);
+        if names(attempt).iter().any(replaces) {
+            return refuse("new roots, or a later epoch");
+        }
         let mut in_force = BTreeMap::new();
         match attempt.open.what {
             // Each Deal proves the knowledge of a share of the trusted sharings, unless it is among the `doubtful_dealers`.

@@ -142,8 +142,8 @@ fn open(state: &State, cluster_id: &ClusterId, package: &PackageRow, key: &Custo
         match run.receive(index, &key.encryption, copy(seed)) {
             Ok((Checked::Ready(_), Some(share))) => shares.insert((*generation, run.root()), share),
             Ok((Checked::Complaints(complaints), _)) => {
-                // Somebody else may have spoiled an unproven Deal, to learn the key of its true sub-share.
-                let complaint = complaints.iter().find(|complaint| !run.unproven_dealers().contains(&complaint.dealer));
+                // Somebody else may have spoiled an unproven Deal, to learn the key of a true sub-share.
+                let complaint = complaints.first().filter(|_| run.unproven_dealers().is_empty());
                 let body = complaint.ok_or(RefusalCode::BadTranscript)?.encode();
                 return Ok(Opened::Complaint(key.signing.sign_message(cluster_id, MessageKind::Complain, index, run.inst(), body)));
             }

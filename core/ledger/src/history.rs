@@ -116,14 +116,14 @@ pub fn lost_keys(own: &State, next: &State) -> BTreeSet<AppId> {
     let mut lost = BTreeSet::new();
 
     // A row may go only once `apply` refuses to make it again. Later rows are the reason for that, so they must stay even if unpublished.
-    for (id, ours) in own.env_rows().filter(|(id, _)| must_stay(id.generation, &id.app_id) && !env_key::is_dropped(next, *id)) {
+    for (id, ours) in own.env_rows().filter(|(id, _)| must_stay(id.generation, &id.app_id)) {
         let theirs = next.env_row(id);
         let is_same = |format| theirs.and_then(|theirs| theirs.envpub(format)) == ours.envpub(format);
         let is_kept = match ours.published {
-            Some(_) => is_same(EnvFormat::Encrypted) && is_same(EnvFormat::Sealed) && stays_lasting(&id.app_id),
+            Some(_) => is_same(EnvFormat::Encrypted) && is_same(EnvFormat::Sealed),
             None => id.app_epoch == 0 || theirs.is_some(),
         };
-        if !is_kept {
+        if !stays_lasting(&id.app_id) || !(is_kept || env_key::is_dropped(next, id)) {
             lost.insert(id.app_id);
         }
     }

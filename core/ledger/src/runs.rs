@@ -109,6 +109,8 @@ impl Replay {
 #[derive(Debug, Clone, Default)]
 pub struct Runs {
     runs: Vec<(Generation, RootRun)>,
+    /// The sharings that the runs pass on. An instance id does not cover them, and a snapshot may bring others.
+    sources: Vec<Option<PublicSharing>>,
     applied: Vec<Message>,
 }
 
@@ -124,11 +126,13 @@ impl Runs {
     /// Brings the runs to the end of `replay` and returns them. They start over if it does not continue what they have seen.
     pub fn catch_up(&mut self, replay: &Replay) -> Option<&[(Generation, RootRun)]> {
         let Replay { cluster_id, ca, roots, messages } = replay;
-        if !replay.insts().eq(self.runs.iter().map(|(_, run)| run.inst())) || !messages.starts_with(&self.applied) {
+        let sources = || roots.iter().map(|(.., source)| source);
+        let is_same = replay.insts().eq(self.runs.iter().map(|(_, run)| run.inst())) && sources().eq(&self.sources);
+        if !is_same || !messages.starts_with(&self.applied) {
             let runs = roots.iter().map(|(open, root, holders, source)| {
                 Some((open.generation, RootRun::new(cluster_id, open, *root, *ca, holders, source.as_ref()).ok()?))
             });
-            *self = Self { runs: runs.collect::<Option<_>>()?, applied: Vec::new() };
+            *self = Self { runs: runs.collect::<Option<_>>()?, sources: sources().cloned().collect(), applied: Vec::new() };
         }
         for message in messages.iter().skip(self.applied.len()) {
             self.apply(message)?.ok()?;

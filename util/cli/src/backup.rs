@@ -126,9 +126,17 @@ async fn pull(arguments: &Pull, nodes: Nodes) -> CommandResult {
         return Ok(text + warning + "state=dry-run\n");
     }
     files::make_folder(&arguments.out)?;
+    // A recovery may have begun from an older backup, so a copy of an earlier lineage can be the last one of some roots.
+    let mut kept = String::new();
+    if let Some(copied) = copied.filter(|copied| copied.lineage < seen.lineage) {
+        let aside = arguments.out.join(format!("lineage-{}-size-{}", copied.lineage, copied.size));
+        files::make_folder(&aside)?;
+        files::replace(&aside.join(EXPORT_FILE), &files::read(&path, Export::BYTES_MAX)?)?;
+        kept = format!("the copy from before the recovery is kept in {}\n", aside.display());
+    }
     files::replace(&path, &export.encode())?;
     landmark::keep(folder, &seen)?;
-    Ok(text + warning + "state=pulled\n")
+    Ok(text + &kept + warning + "state=pulled\n")
 }
 
 async fn has_no_custodians(nodes: &Nodes) -> bool {

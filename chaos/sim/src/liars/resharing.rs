@@ -39,7 +39,8 @@ pub(super) async fn wrong_sub_shares(liar: &Liar) -> Option<()> {
     let cluster_id = liar.cluster_id;
     let effect = liar.forging(move |state, message| {
         if let Some(deal) = deal(state, &cluster_id, message, state.genesis.t) {
-            message.body = DealBody { commitments: DealBody::decode(&message.body, 32).unwrap().commitments, ..deal }.encode();
+            message.body =
+                DealBody { commitments: DealBody::decode(&message.body, 32).unwrap().commitments, authorship: None, ..deal }.encode();
         }
         true
     });

@@ -13,6 +13,7 @@ use dstack_policy::provenance;
 use dstack_protocol::RootTag;
 use dstack_protocol::ceremony::{CeremonyKind, ComplainBody, JoinBody, Step};
 use dstack_protocol::limits::{EPOCHS_KEPT_MAX, LOSS_REPORT_EVERY_MS, REFRESH_EVERY_MS};
+use dstack_protocol::state::{AttemptRow, Sources};
 use dstack_threshold::dkg::{Checked, EncryptionKey, Stage};
 
 use super::*;
@@ -20,7 +21,7 @@ use crate::commands::admission::next_incarnation;
 use crate::commands::{ceremony, epochs};
 use crate::health::{Alarm, Attendance};
 use crate::planner::{self, View};
-use crate::runs::Runs;
+use crate::runs::{Replay, Runs};
 
 /// Longer than the first pauses, and shorter than the leader's patience.
 const A_MOMENT: Duration = Duration::from_secs(4);
@@ -444,6 +445,7 @@ fn alarms_begin_and_end_with_their_cause() {
         nodes.age_by_a_day();
         assert_eq!(raised(&nodes, &[1, 2, 3]), []);
         nodes.settle(A_MOMENT, NO_LIVE_OF_1);
+        nodes.renew_to_the_same_keys();
     }
     (0..2).for_each(|_| nodes.age_by_a_day());
     assert_eq!(raised(&nodes, &[1, 2, 3]), [Alarm::OldSharesKept, Alarm::RefreshOverdue]);
@@ -465,4 +467,20 @@ fn an_operators_request_causes_one_refresh_and_is_verified_in_a_snapshot() {
     assert_eq!(provenance::check(&governance, context), Ok(()));
     governance.proofs.get_mut(&Object::Shares).unwrap().approvals.clear();
     assert_eq!(provenance::check(&governance, context), Err(RefusalCode::NotEnoughApprovals));
+}
+
+#[test]
+fn cached_runs_start_over_when_a_snapshot_brings_other_sources() {
+    let mut nodes = Nodes::formed(3);
+    nodes.age_by_a_day();
+    nodes.settle(A_MOMENT, |_, kind, _| *kind != MessageKind::Ready);
+    let (state, cluster_id) = (nodes.w.state(), &nodes.w.cluster_id);
+    let real = state.attempt.as_ref().unwrap();
+    let mut other = nodes.clone();
+    other.settle(A_MOMENT, HONEST);
+    let forged = AttemptRow { messages: Vec::new(), sources: Sources(other.w.state().roots.clone()), ..real.clone() };
+
+    let mut runs = Runs::of(state, cluster_id, &forged).unwrap();
+    let caught_up = runs.catch_up(&Replay::of(state, cluster_id, real).unwrap()).unwrap();
+    assert_eq!(caught_up[0].1.stage(), Stage::AwaitingReady);
 }

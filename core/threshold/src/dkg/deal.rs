@@ -98,11 +98,12 @@ pub(super) fn reshare<G: Group>(instance: &Instance<G>, dealer: NodeIndex, share
 
     // R = k·G, z = k + Σ_m c^m·e_m
     let mut z = stream.scalar::<Ristretto255>();
-    let c = ephemerals_challenge(&instance.inst(), dealer, &shares, &z.public());
+    let commitment = polynomial.commit();
+    let c = ephemerals_challenge(&instance.inst(), dealer, G::encode(&commitment.constant()).as_ref(), &shares, &z.public());
     for (power, scalar) in powers(c).zip(&ephemeral_scalars) {
         z.accumulate(&scalar.times(power));
     }
-    let unproven = assemble(&polynomial.commit(), (c.to_bytes(), z.expose(Scalar::to_bytes)), shares);
+    let unproven = assemble(&commitment, (c.to_bytes(), z.expose(Scalar::to_bytes)), shares);
     authored::<G>(&instance.inst(), dealer, unproven, &secret, stream)
 }
 
@@ -164,13 +165,14 @@ fn assemble<G: Group>(commitment: &Commitment<G>, possession: ([u8; 32], [u8; 32
     DealBody { commitments, possession, authorship: None, shares }
 }
 
-/// `H2S("DKMS-V1-EPHEMERALS" ‖ inst ‖ i(2) ‖ { E_ij }* ‖ R)`, the challenge of a batched Schnorr proof (Gennaro et al., Asiacrypt 2004).
+/// `H2S("DKMS-V1-EPHEMERALS" ‖ inst ‖ i(2) ‖ C_i0 ‖ { E_ij }* ‖ R)`, the challenge of a batched Schnorr proof (Gennaro et al., 2004).
 ///
 /// Without this proof a dealer could copy an honest dealer's `E_ij`. The complaint of `j` would then open the honest sub-share, which in a
-/// resharing helps to compute a share in force.
-fn ephemerals_challenge(inst: &[u8; 32], dealer: NodeIndex, shares: &[DealtShare], r: &RistrettoPoint) -> Scalar {
+/// resharing helps to compute a share in force. It covers the constant, so that nobody can become the author of these
+/// ephemerals under a constant of his own. The Deals of release 0.2.0 lack that, and are never accused.
+fn ephemerals_challenge(inst: &[u8; 32], dealer: NodeIndex, constant: &[u8], shares: &[DealtShare], r: &RistrettoPoint) -> Scalar {
     let ephemerals: Vec<u8> = shares.iter().flat_map(|share| share.ephemeral).collect();
-    Ristretto255::hash_to_scalar(&[b"DKMS-V1-EPHEMERALS", inst, &dealer.0.to_be_bytes(), &ephemerals, &Ristretto255::encode(r)])
+    Ristretto255::hash_to_scalar(&[b"DKMS-V1-EPHEMERALS", inst, &dealer.0.to_be_bytes(), constant, &ephemerals, &Ristretto255::encode(r)])
 }
 
 /// `c, c², c³, …`
@@ -259,5 +261,6 @@ fn proves_ephemerals(inst: &[u8; 32], dealer: NodeIndex, deal: &DealBody, epheme
     let [Some(c), Some(z)] = [&deal.possession.0, &deal.possession.1].map(Ristretto255::decode_scalar) else { return false };
     let powers: Vec<Scalar> = powers(c).take(ephemerals.len()).collect();
     let r = Ristretto255::mul_base(&z) - Ristretto255::sum_of_products_public(&powers, ephemerals);
-    ephemerals_challenge(inst, dealer, &deal.shares, &r) == c
+    let constant = deal.authorship.and(deal.commitments.first()).map_or(&[][..], Vec::as_slice);
+    ephemerals_challenge(inst, dealer, constant, &deal.shares, &r) == c
 }

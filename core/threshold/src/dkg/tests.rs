@@ -291,10 +291,10 @@ fn names_and_challenges_are_those_of_the_specification() {
     }
     let (dealt, _) = dealt_with(|_| {});
     assert_eq!(dealt.ceremony.deals().unwrap().1.transcript()[..], Sha256::digest(&text)[..]);
-    // Deal: count(2) ‖ C_i0 ‖ C_i1 ‖ c ‖ z ‖ count(2) ‖ { j(2) ‖ E_ij ‖ ct_ij(48) }*, and its proof of possession.
+    // Deal: count(2) ‖ C_i0 ‖ C_i1 ‖ c ‖ z ‖ authorship(64) ‖ count(2) ‖ { j(2) ‖ E_ij ‖ ct_ij(48) }*, and its proof of possession.
     let body = &bodies[0];
-    assert_eq!(body.len(), 2 + 64 + 64 + 2 + 3 * 82);
-    assert_eq!((&body[..2], &body[130..134]), (&[0, 2][..], &[0, 3, 0, 1][..]));
+    assert_eq!(body.len(), 2 + 64 + 2 * 64 + 2 + 3 * 82);
+    assert_eq!((&body[..2], &body[194..198]), (&[0, 2][..], &[0, 3, 0, 1][..]));
     let scalar_at = |at: usize| Ristretto255::decode_scalar(&body[at..at + 32].try_into().unwrap()).unwrap();
     let (constant, c, z) = (Ristretto255::decode(&body[2..34]).unwrap(), scalar_at(66), scalar_at(98));
     let r = Ristretto255::mul_base(&z) - constant * c;
@@ -423,7 +423,8 @@ fn every_flipped_byte_of_a_deal_is_noticed() {
             let envelope = Envelope { inst: &inst, dealer, recipient: j, ephemeral: &sealed.ephemeral, key: key.element() };
             envelope.open(&key.shared(&sealed.ephemeral), &sealed.ct, &deal.commitment).is_ok()
         });
-        assert!(!opened, "byte {at}");
+        // The bytes of the proof of authorship do not change the sub-shares.
+        assert!(!deal.is_authored && (!opened || (130..194).contains(&at)), "byte {at}");
     }
 }
 

@@ -38,6 +38,12 @@ impl Nodes {
         Command::Renew(Renewal { signatures, ..unsigned })
     }
 
+    /// A renewal after which the first keys still sign, for tests of other things.
+    pub(super) fn renew_to_the_same_keys(&mut self) {
+        let all = [(1, 0), (2, 0), (3, 0)];
+        assert_eq!(self.w.code(&self.renewal(&all, &all)), None);
+    }
+
     fn renewed() -> Self {
         let mut nodes = Self::refreshed();
         assert_eq!(renewal::due(nodes.w.state()).len(), 3);

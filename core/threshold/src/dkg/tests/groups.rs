@@ -39,7 +39,7 @@ fn possession<G: Group>(root: RootTag, challenge: Challenge) {
     let (run, bodies) = committed::<G>(root, 2, 3);
     let e = G::ELEMENT_BYTES;
     let body = &bodies[0];
-    assert_eq!(body.len(), 2 + 2 * e + 64 + 2 + 3 * 82);
+    assert_eq!(body.len(), 2 + 2 * e + 2 * 64 + 2 + 3 * 82);
     let constant = &body[2..2 + e];
     let scalar_at = |at: usize| -> [u8; 32] { body[at..at + 32].try_into().unwrap() };
     let (c, z) = (scalar_at(2 + 2 * e), scalar_at(2 + 2 * e + 32));
@@ -73,17 +73,17 @@ fn known_answers_of_a_run_in_each_group() {
             [
                 "3b28fb44105731b977ebac9f091cace10910664ba9d2dbb6e614c86f9eeaf031",
                 "4c49151543a4d100c40c37036f537c1c297d940ea5f7b536d5d84807e4558b1c",
-                "8089f872df6728adcba35544bce1de79328c0385d8eb1d72a08364a441f6ef4d"
+                "04bdc7a2d0b4f6dc4a495ca2d37cf4244200449cb956d50930c0d14cb28f9f66"
             ],
             [
                 "03461da1b03f8a32f07af5e574b90a1a4c3c851a2971848e67d29d93432e0419cc",
                 "029dad9683aa375ea0c7f9d6760f10fa0fd053625f6d5bb1471e829f623a39270e",
-                "bff23f50298050537c52a9492b32dd5c444f31518f6f57e62bd6d6fbac152136"
+                "56e1f139019f8d949288ec69ba49a91c6ab736e59342fc014cd2a0ece34aff2c"
             ],
             [
                 "0223b34b89683a7539313d6d3098612f45a8f640d69ba5bb62e1208d0b096fe4b4",
                 "03a948889453f275c46eb1db0cfe276de8584e31e0e9c469da7d02512ab4e8e0aa",
-                "f639a0a981c5730145f93136e112f25a2fdcbb993278a83dc45d391899732e78"
+                "d8a31a91742cb515d1b51e4b27cc3642e47d0917913f46fa533cf0d5736d297d"
             ],
         ]
     );

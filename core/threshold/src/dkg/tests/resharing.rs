@@ -144,5 +144,17 @@ fn a_deal_that_somebody_else_has_altered_is_unproven() {
     assert_eq!(unproven(|_| {}), []);
     assert_eq!(unproven(|deal| deal.shares[2].ct[0] ^= 1), [NodeIndex(1)]);
     assert_eq!(unproven(|deal| deal.commitments[1] = deal.commitments[0].clone()), [NodeIndex(1)]);
-    assert_eq!(unproven(|deal| deal.authorship = None), [NodeIndex(1)]);
+}
+
+/// A forged state can name any verification key for a dealer.
+#[test]
+fn nobody_becomes_the_author_of_anothers_ephemeral_keys() {
+    let (old, dealer) = (Shared::prf(), NodeIndex(1));
+    let forged = old.passed_on(CeremonyKind::Reshare, 2, 1..4);
+    let [real_run, mut run] = [&old, &forged].map(|shared| shared.open(CeremonyKind::Reshare, 2, 1..4).unwrap());
+    let [honest, own] = [old.deal(&real_run, 1), forged.deal(&run, 1)].map(|body| DealBody::decode(&body, 32).unwrap());
+
+    let copied = DealBody { commitments: own.commitments, ..honest }.encode();
+    let copied = run.authored_again(dealer, &forged.shares[&dealer], &copied, seed("author", dealer)).unwrap();
+    assert_eq!(run.apply(MessageKind::Deal, dealer, &copied), ended(1, Misbehaviour::Deal(DealFault::Possession)));
 }
