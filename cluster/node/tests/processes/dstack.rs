@@ -136,7 +136,7 @@ fn app_id(app: &App) -> AppId {
 /// Registers an app for guests of dstack's.
 pub(crate) fn permitted(cluster: &Cluster, app: App) -> App {
     let mut command = cluster.policy("propose").unwrap();
-    command.args(["--app-id", &app.app_id, "--name", "web", "--platform", "tdx", "--allow-legacy"]);
+    command.args(["--app-id", &app.app_id, "--name", "web", "--platform", "tdx", "--allow-legacy", "--accept", "separate-app"]);
     command.args(emulated_guests(MachineKind::Tdx));
     command.args(["--class", "disk,env,k256,p256", "--compose-hash", &app.compose_hash]);
     assert_eq!(value(&run(&mut command).unwrap(), "state").unwrap(), "applied");

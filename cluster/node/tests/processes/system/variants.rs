@@ -67,7 +67,8 @@ fn a_setting_whose_feature_is_missing_is_refused_by_name_before_any_data_is_writ
         let (status, _, errors) = outcome(Command::new(&image).arg("--config").arg(&config)).unwrap();
         assert_eq!(status.code(), Some(1), "{errors}");
         assert!(errors.contains(&format!("{setting}: expected a build with feature `{feature}`, got one with [tpm]; use ")), "{errors}");
-        assert!(!data_dir.exists(), "{feature}");
+        // The node locks the folder before it reads the genesis document, so the folder may exist.
+        assert_eq!(data_dir.read_dir().into_iter().flatten().count(), 0, "{feature}");
     };
     refuses(on_hardware.replace("device = \"tdx\"", &format!("device = {software:?}")), "node.device", "software-tee");
     refuses(on_hardware.replace("\"redb\"", "\"sled\""), "node.engine", "sled");
