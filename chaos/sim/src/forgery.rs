@@ -54,14 +54,16 @@ pub(crate) async fn every_field_is_forged(world: World) {
     let mut policy: AppPolicy = state_of(world, A).decoded_policy(&APPS[0]).unwrap();
     policy.classes.retain(|class| *class != goals::WITHDRAWN);
     applied(&clients::act(world, A, "policy change", ActionKind::SetAppPolicy, Object::App(APPS[0]), policy.encode()).await);
-    // One earlier state lacks the revocation and no other action, so that a single counter can hide the difference.
-    earlier.push(state_of(world, A));
-    applied(&clients::govern(world, A, ActionKind::Revoke, revoked()).await);
 
     let is_no_deal = |command: &mut Command| !matches!(command, Command::Ceremony(message) if message.kind == MessageKind::Deal);
     let _no_deals = inject("lost deals", &world.seats(), Effect::Proposals(Box::new(is_no_deal)));
     applied(&clients::refresh(world, A).await);
     until(5000, || state_of(world, B).attempt.filter(|attempt| attempt.joins.len() == world.seats().len())).await.unwrap();
+
+    // One earlier state lacks the revocation and no other action, so that a single counter can hide the difference.
+    earlier.push(state_of(world, A));
+    applied(&clients::govern(world, A, ActionKind::Revoke, revoked()).await);
+    until(5000, || state_of(world, B).governance.revoked.contains(&revoked()).then_some(())).await.unwrap();
 
     let machine = world.node(B).unwrap().member.raft.with_state(KmsMachine::clone).unwrap();
     goals.assert_that_honest_uses_pass(&machine, &world.node(B).unwrap().actors.holder.shares().guard());
