@@ -78,6 +78,11 @@ impl Page {
     pub fn entries(entries_max: usize) -> Self {
         Self { entries_max, ..Self::SCAN }
     }
+
+    /// Whether a read ends after so many records, whose keys and values have `bytes` together.
+    pub(crate) fn is_full(self, entries: usize, bytes: usize) -> bool {
+        entries >= self.entries_max || (bytes >= self.bytes_max && entries > 0)
+    }
 }
 
 /// Collects records until a [`Page`] is full.
@@ -93,7 +98,7 @@ impl PageBuilder {
     }
 
     fn is_full(&self) -> bool {
-        self.records.len() >= self.page.entries_max || (self.bytes >= self.page.bytes_max && !self.records.is_empty())
+        self.page.is_full(self.records.len(), self.bytes)
     }
 
     fn push(&mut self, key: Vec<u8>, value: Vec<u8>) {

@@ -10,6 +10,8 @@
 //! * A record that was removed, added, or replaced by an older version: the fingerprint of its tree in the head differs.
 //! * An engine that went back to an older, consistent commit: the anchor holds the sequence of the newest acknowledged commit.
 //!
+//! Every later read is compared with the result of that check (module `manifest`).
+//!
 //! Not detected here: all files, anchor included, replaced by an older state together. The other nodes notice that (ADR 0056).
 //!
 //! The anchor is written after the engine's flush and before the commit is acknowledged. It is synced when the writer is idle, and at the
@@ -19,15 +21,16 @@
 
 mod anchor;
 mod head;
+mod manifest;
 mod record;
 
-use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use self::anchor::Anchor;
 pub use self::head::LogBounds;
-use self::head::{Fingerprint, Head, KEY_HEAD};
+use self::head::{Head, KEY_HEAD};
+use self::manifest::{Changes, Manifest};
 pub(crate) use self::record::hex;
 use self::record::{KEY_STORE, Keys, StoreId};
 pub use self::record::{OpenedRecord, RecordKey, Stamp};
@@ -90,6 +93,8 @@ pub struct Sealed {
     engine: Box<dyn Engine>,
     keys: Keys,
     writing: Mutex<Writing>,
+    /// Changed only by the holder of `writing`. It has a lock of its own, so that a read does not wait for a flush.
+    manifest: RwLock<Manifest>,
 }
 
 /// State of the commit path, used by one writer at a time.
@@ -120,27 +125,29 @@ impl Sealed {
                 if let Some(anchor) = &anchor {
                     anchor.check(&head, &keys)?;
                 }
-                check_trees(engine.as_ref(), &keys, &head)?;
                 (keys, head, anchor)
             }
             None => create(engine.as_ref(), key, anchor_path)?,
         };
+        let manifest = check_trees(engine.as_ref(), &keys, &head)?;
         let mut writing = Writing { head, anchor, unsynced_commits: 0, unknown: None };
         // The engine may be one commit ahead, if the process was killed between flush and anchor. That commit now counts as acknowledged.
         writing.advance_anchor(&keys)?;
         writing.sync_anchor()?;
-        Ok(Self { engine, keys, writing: Mutex::new(writing) })
+        Ok(Self { engine, keys, writing: Mutex::new(writing), manifest: RwLock::new(manifest) })
     }
 
     /// Reads and authenticates the record at `key`.
     ///
     /// # Errors
-    /// [`StoreError::Tampered`] if it is not the record that was written there.
+    /// [`StoreError::Tampered`] if this store never wrote it there; [`StoreError::TreeChanged`] if it is not that of the last commit.
     pub fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<OpenedRecord>, StoreError> {
-        match self.engine.get(tree, key)? {
-            Some(stored) => self.keys.open(tree, key, &stored).map(Some),
-            None => Ok(None),
-        }
+        self.read_current(tree, || {
+            let stored = self.engine.get(tree, key)?;
+            let record = stored.as_ref().map(|stored| self.keys.open(tree, key, stored)).transpose()?;
+            let found = stored.map(|stored| self.keys.fingerprint(tree, key, &stored)).transpose()?;
+            Ok((self.manifest().get(tree, key) == found).then_some(record))
+        })
     }
 
     /// Records of `start..end` in order, as many as `page` allows.
@@ -148,8 +155,34 @@ impl Sealed {
     /// # Errors
     /// As [`Sealed::get`].
     pub fn range(&self, tree: Tree, start: &[u8], end: Option<&[u8]>, page: Page) -> Result<Vec<OpenedRecord>, StoreError> {
-        let records = self.engine.range(tree, start, end, page)?;
-        records.iter().map(|(key, stored)| self.keys.open(tree, key, stored)).collect()
+        self.read_current(tree, || {
+            let stored = self.engine.range(tree, start, end, page)?;
+            let (mut records, mut found, mut bytes) = (Vec::new(), Vec::new(), 0usize);
+            for (key, value) in &stored {
+                records.push(self.keys.open(tree, key, value)?);
+                found.push((key.as_slice(), self.keys.fingerprint(tree, key, value)?));
+                bytes = bytes.saturating_add(key.len()).saturating_add(value.len());
+            }
+
+            // Only a full page may end before the range does.
+            let expected_count = if page.is_full(found.len(), bytes) { found.len() } else { usize::MAX };
+            let is_current = self.manifest().range(tree, start, end).take(expected_count).eq(found);
+            Ok(is_current.then_some(records))
+        })
+    }
+
+    /// Runs `read`, which returns `None` if the engine and the manifest differ.
+    fn read_current<T>(&self, tree: Tree, read: impl Fn() -> Result<Option<T>, StoreError>) -> Result<T, StoreError> {
+        if let Some(current) = read()? {
+            return Ok(current);
+        }
+
+        // They also differ during a commit, so the second try excludes the writer.
+        let writing = self.lock();
+        read()?.ok_or_else(|| match writing.unknown {
+            Some(_) => StoreError::Down { cause: Box::new(EngineError::Closed.into()) },
+            None => StoreError::TreeChanged { tree, sequence: writing.head.sequence },
+        })
     }
 
     /// The ends of the log as of the last commit.
@@ -176,9 +209,12 @@ impl Sealed {
         if writing.unknown.is_some() {
             return Err(StoreError::Down { cause: Box::new(EngineError::Closed.into()) });
         }
-        let (sealed, head) = self.seal(&writing.head, batch)?;
+        let (sealed, head, changes) = self.seal(&writing.head, batch)?;
         match self.engine.write(&sealed) {
             Ok(()) => {
+                let mut manifest = self.manifest.write().unwrap_or_else(PoisonError::into_inner);
+                changes.into_iter().for_each(|(name, fingerprint)| manifest.set(name, fingerprint));
+                drop(manifest);
                 let before = std::mem::replace(&mut writing.head, head);
                 writing.advance_anchor(&self.keys).inspect_err(|_| {
                     // Durable in the engine but not in the anchor: the outcome is unknown until `recover`.
@@ -215,7 +251,8 @@ impl Sealed {
         } else {
             return Err(StoreError::Forked { sequence: head.sequence });
         };
-        check_trees(self.engine.as_ref(), &self.keys, &head)?;
+        let manifest = check_trees(self.engine.as_ref(), &self.keys, &head)?;
+        *self.manifest.write().unwrap_or_else(PoisonError::into_inner) = manifest;
         writing.head = head;
         writing.advance_anchor(&self.keys)?;
         writing.unknown = None;
@@ -236,71 +273,44 @@ impl Sealed {
         self.writing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Encrypts `batch` and computes the head after it.
-    fn seal(&self, before: &Head, batch: SealedBatch) -> Result<(Batch, Head), StoreError> {
-        let mut head = before.clone();
-        head.sequence = head.sequence.saturating_add(1);
-        if let Some(bounds) = batch.bounds {
-            head.bounds = bounds;
-        }
-        let mut sealed = Batch::new();
-        // Records changed earlier in this batch, for which the engine still returns the old value.
-        let mut touched: BTreeMap<(Tree, Vec<u8>), Option<Fingerprint>> = BTreeMap::new();
+    fn manifest(&self) -> RwLockReadGuard<'_, Manifest> {
+        self.manifest.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Encrypts `batch`, and computes the head after it and the changes of the manifest.
+    ///
+    /// The records that it replaces are taken from the manifest. If the engine named them, the host could make a head for a mix of commits.
+    fn seal(&self, before: &Head, batch: SealedBatch) -> Result<(Batch, Head, Changes), StoreError> {
+        let manifest = self.manifest();
+        let (mut sealed, mut changes) = (Batch::new(), Changes::new());
         for change in batch.changes {
             match change {
                 Change::Put { tree, key, stamp, value } => {
                     let stored = self.keys.seal(tree, &key, stamp, &value)?;
-                    let old = self.fingerprint_now(&touched, tree, &key)?;
-                    let new = self.keys.fingerprint(tree, &key, &stored)?;
-                    head.replace(tree, old.as_ref(), Some(&new));
-                    sealed.put(tree, key.clone(), stored);
-                    touched.insert((tree, key), Some(new));
+                    changes.insert((tree, key.clone()), Some(self.keys.fingerprint(tree, &key, &stored)?));
+                    sealed.put(tree, key, stored);
                 }
                 Change::Delete { tree, key } => {
-                    let old = self.fingerprint_now(&touched, tree, &key)?;
-                    head.replace(tree, old.as_ref(), None);
-                    sealed.delete(tree, key.clone());
-                    touched.insert((tree, key), None);
+                    changes.insert((tree, key.clone()), None);
+                    sealed.delete(tree, key);
                 }
                 Change::DeleteRange { tree, start, end } => {
-                    let in_range = |key: &[u8]| key >= start.as_slice() && end.as_deref().is_none_or(|end| key < end);
-                    for ((of, key), now) in &mut touched {
-                        if *of == tree && in_range(key) {
-                            head.replace(tree, now.take().as_ref(), None);
-                        }
-                    }
-                    let mut gone = Vec::new();
-                    scan::<StoreError>(self.engine.as_ref(), tree, &start, end.as_deref(), |key, stored| {
-                        if !touched.contains_key(&(tree, key.to_vec())) {
-                            head.replace(tree, Some(&self.keys.fingerprint(tree, key, stored)?), None);
-                            gone.push(key.to_vec());
-                        }
-                        Ok(())
-                    })?;
-                    for key in gone {
-                        touched.insert((tree, key), None);
-                    }
+                    let is_in_range = |key: &Vec<u8>| *key >= start && end.as_ref().is_none_or(|end| key < end);
+                    changes.retain(|(of, key), _| *of != tree || !is_in_range(key));
+                    changes.extend(manifest.range(tree, &start, end.as_deref()).map(|(key, _)| ((tree, key.to_vec()), None)));
                     sealed.delete_range(tree, start, end);
                 }
             }
         }
-        sealed.put(Tree::Meta, KEY_HEAD, self.keys.seal(Tree::Meta, KEY_HEAD, Stamp::default(), &head.encode())?);
-        Ok((sealed, head))
-    }
 
-    fn fingerprint_now(
-        &self,
-        touched: &BTreeMap<(Tree, Vec<u8>), Option<Fingerprint>>,
-        tree: Tree,
-        key: &[u8],
-    ) -> Result<Option<Fingerprint>, StoreError> {
-        if let Some(now) = touched.get(&(tree, key.to_vec())) {
-            return Ok(*now);
+        let mut head = before.clone();
+        head.sequence = head.sequence.saturating_add(1);
+        head.bounds = batch.bounds.unwrap_or(head.bounds);
+        for ((tree, key), new) in &changes {
+            head.replace(*tree, manifest.get(*tree, key).as_ref(), new.as_ref());
         }
-        match self.engine.get(tree, key)? {
-            Some(stored) => Ok(Some(self.keys.fingerprint(tree, key, &stored)?)),
-            None => Ok(None),
-        }
+        sealed.put(Tree::Meta, KEY_HEAD, self.keys.seal(Tree::Meta, KEY_HEAD, Stamp::default(), &head.encode())?);
+        Ok((sealed, head, changes))
     }
 }
 
@@ -351,7 +361,8 @@ fn read_head(engine: &dyn Engine, keys: &Keys) -> Result<Head, StoreError> {
 }
 
 /// Authenticates every record and compares the fingerprint of each tree with the head.
-fn check_trees(engine: &dyn Engine, keys: &Keys, head: &Head) -> Result<(), StoreError> {
+fn check_trees(engine: &dyn Engine, keys: &Keys, head: &Head) -> Result<Manifest, StoreError> {
+    let mut manifest = Manifest::default();
     for tree in Tree::ALL {
         let mut found = Head::default();
         scan::<StoreError>(engine, tree, &[], None, |key, stored| {
@@ -364,14 +375,16 @@ fn check_trees(engine: &dyn Engine, keys: &Keys, head: &Head) -> Result<(), Stor
                 };
             }
             keys.open(tree, key, stored)?;
-            found.replace(tree, None, Some(&keys.fingerprint(tree, key, stored)?));
+            let fingerprint = keys.fingerprint(tree, key, stored)?;
+            found.replace(tree, None, Some(&fingerprint));
+            manifest.set((tree, key.to_vec()), Some(fingerprint));
             Ok(())
         })?;
         if found.fingerprint(tree) != head.fingerprint(tree) {
             return Err(StoreError::TreeChanged { tree, sequence: head.sequence });
         }
     }
-    Ok(())
+    Ok(manifest)
 }
 
 /// Commits after which the anchor is synced even if the writer is never idle.

@@ -544,6 +544,30 @@ fn older_records_and_older_commits_are_noticed(kind: EngineKind) {
     assert_eq!(bed.try_store().unwrap_err(), StoreError::Forked { sequence: 3 });
 }
 
+/// Only the engine in memory can be changed while a store has it open. The host does the same with the files of the others.
+#[test]
+fn a_record_that_the_host_swaps_after_the_start_is_refused() {
+    let bed = Bed::new(EngineKind::Memory);
+    let store = bed.store();
+    let host_writes = |change: &dyn Fn(&mut Batch)| {
+        let mut batch = Batch::new();
+        change(&mut batch);
+        bed.memory.write(&batch).unwrap();
+    };
+    store.append(&(0..10).map(|i| entry(i, 1, 50)).collect::<Vec<_>>()).unwrap();
+    store.save_vote(b"vote for a").unwrap();
+    let (name, earlier) = bed.memory.last(Tree::Vote).unwrap().unwrap();
+    store.save_vote(b"vote for b").unwrap();
+
+    let changed = |tree| StoreError::TreeChanged { tree, sequence: 3 };
+    host_writes(&|batch| _ = batch.put(Tree::Vote, name.clone(), earlier.clone()));
+    assert_eq!(store.read_vote(), Err(changed(Tree::Vote)));
+    host_writes(&|batch| _ = batch.delete(Tree::Vote, name.clone()));
+    assert_eq!(store.read_vote(), Err(changed(Tree::Vote)));
+    host_writes(&|batch| _ = batch.delete(Tree::Log, 9u64.to_be_bytes()));
+    assert_eq!(store.read_range(0, 10, Page::SCAN).unwrap_err(), changed(Tree::Log));
+}
+
 fn another_record_key_is_refused(kind: EngineKind) {
     let bed = Bed::new(kind);
     bed.store().save_vote(b"vote").unwrap();
