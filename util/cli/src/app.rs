@@ -61,7 +61,7 @@ pub(crate) struct Measure {
     /// Where to write app-compose.json.
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Overwrite the output file if it exists.
+    /// Overwrite the output file if it is an app-compose document.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -104,7 +104,8 @@ pub(crate) fn run(command: Command) -> CommandResult {
             let report = report(&composed, &out, measure.json)?;
             let same = std::fs::read(&out).is_ok_and(|old| old == composed);
             if measure.force {
-                files::replace(&out, &composed)?;
+                let is_document = |old: &[u8]| serde_json::from_slice::<Value>(old).is_ok_and(|old| old.get("manifest_version").is_some());
+                files::overwrite(&out, &composed, is_document)?;
             } else if !same {
                 files::write_new(&out, &composed)?;
             }

@@ -239,7 +239,8 @@ fn compare_landmarks(known: Option<&Landmark>, found: &Landmark, waivers: Waiver
     let mut text = String::new();
     if let Some(known) = known.filter(|known| (known.lineage, known.actions) > (found.lineage, found.actions)) {
         let what = format!(
-            "the export is older than a head that this genesis folder has seen\n  export  {}\n  seen    {}",
+            "the export is older than a head that this genesis folder has seen\n  export  {}\n  seen    {}\n\
+             a recovery from it undoes the later actions, and LOSES FOR EVER the roots of any later generation, with all data under their keys",
             line(found),
             line(known)
         );

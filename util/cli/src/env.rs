@@ -84,7 +84,7 @@ pub(crate) struct Seal {
     /// Where to write the result.
     #[arg(long, default_value = ".sealed-env")]
     out: PathBuf,
-    /// Overwrite the output file if it exists.
+    /// Overwrite the output file if it is a sealed environment.
     #[arg(long)]
     force: bool,
 }
@@ -156,7 +156,7 @@ fn seal(arguments: &Seal) -> CommandResult {
         let (row, key) = signed_row(&nodes, app_id, check).await?;
         let (key, epochs) = (key?, Epochs { root: row.generation.0, app: row.app_epoch });
         let file = sealed::seal(&key, epochs, &text).map_err(|error| Failure::wrong(error.to_string(), "seal fewer bytes"))?;
-        if *force { files::replace(out, &file) } else { files::write_new(out, &file) }?;
+        if *force { files::overwrite(out, &file, |old| sealed::SealedEnv::parse(old).is_ok()) } else { files::write_new(out, &file) }?;
         Ok(format!("sealed_env={}\nvariables={}\npublic_key={}\n", out.display(), environment.len(), hex::encode(key)))
     })
 }

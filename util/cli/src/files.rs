@@ -11,6 +11,8 @@ use crate::failure::Failure;
 
 /// The beginning of an operator's key file.
 pub(crate) const SECRET_PREFIX: &str = "DSTACK-OPERATOR-SECRET-KEY-1:";
+/// A bound on the files that `--force` may replace.
+const OUTPUT_BYTES_MAX: usize = 16 << 20;
 
 /// Reads a whole file of at most `bytes_max`.
 pub(crate) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Failure> {
@@ -67,6 +69,16 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     }
     let target = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     write_whole(&target, bytes, old.map_or(0o644, |old| old.mode() & 0o777), |draft, path| std::fs::rename(draft, path))
+}
+
+/// Writes a file that the user has named with `--force`. That replaces only an earlier output of the command, which `is_own` recognizes.
+pub(crate) fn overwrite(path: &Path, bytes: &[u8], is_own: impl Fn(&[u8]) -> bool) -> Result<(), Failure> {
+    let has_content = std::fs::metadata(path).is_ok_and(|old| old.is_file() && old.len() > 0);
+    if has_content && !holds_secret_key(path) && !read(path, OUTPUT_BYTES_MAX).is_ok_and(|old| is_own(&old)) {
+        let what = format!("{} is no earlier output of this command, and its content would be lost", path.display());
+        return Err(Failure::usage(what, "name another file, or remove that one yourself"));
+    }
+    replace(path, bytes)
 }
 
 /// Creates a folder, unless it exists.

@@ -240,7 +240,7 @@ pub(crate) async fn json(services: &Services) -> Value {
         "node_policy": hex::encode(services.trust.node_policy()),
         "collateral": collateral_json(services),
         "authority": authority_json(services),
-        "refuses_apps": refuses_apps(services),
+        "refuses_apps": read(&*services.member.log, revoked_roots).ok().flatten().or_else(|| refuses_apps(services)),
         "chain": read(&*services.member.log, chain_json).unwrap_or_default(),
         "generations": read(&*services.member.log, super::generations::status).unwrap_or_else(|_| json!([])),
         "state": applied,
@@ -294,6 +294,15 @@ fn authority_json(services: &Services) -> Value {
         "providers": views.and_then(|views| views.chain()).map(ChainReader::standings),
         "waiting_calls": views.map(|views| views.waiting_calls()).unwrap_or_default(),
     })
+}
+
+/// As [`refuses_apps`], if the operators have revoked the generation that the apps are on.
+fn revoked_roots(state: &State) -> Option<Value> {
+    let current = state.current_generation();
+    let has_pins = state.rotation.moved.as_ref().is_some_and(|moved| !moved.pinned.is_empty());
+    let apps = if has_pins { "all but the pinned apps" } else { "every app" };
+    let reason = format!("refuses {apps}: generation {current} is revoked; unrevoke it, or move to a new one");
+    state.governance.revoked.contains(&Object::Generation(current)).then(|| json!({ "all": !has_pins, "reason": reason }))
 }
 
 /// Why this node refuses the apps that ask an authority, and whether the cluster has no others; `None` if nothing is known against them.

@@ -1,5 +1,6 @@
 //! The replacement of the roots in a cluster of processes (ADR 0059).
 
+use std::path::Path;
 use std::process::Command;
 
 use dstack_client::{KmsClient, Pin};
@@ -36,6 +37,10 @@ fn is_premature(cluster: &Cluster, what: &str, generation: u32, expected: &str) 
     assert!(!status.success() && stderr.contains(expected), "{stderr}");
 }
 
+fn pull(cluster: &Cluster, out: &Path) -> String {
+    run(cluster.with_genesis(["backup", "pull"]).unwrap().arg("--out").arg(out)).unwrap()
+}
+
 /// The generation and the keys of a boot of this guest.
 fn boot(cluster: &Cluster, guest: &Workload, earlier: Option<u32>) -> Result<(u32, Vec<String>), Option<RefusalCode>> {
     let release = async |client: KmsClient| match earlier {
@@ -55,6 +60,8 @@ fn the_roots_are_replaced_under_load_and_the_new_ones_survive_restarts_and_a_tot
     let mut cluster = Cluster::start(&ClusterSpec { platform_key: false, ..ClusterSpec::default() }).unwrap();
     let (mut guest, custodians) = (Load::guest(&mut cluster), cluster.proven_custodians(2, 2).unwrap());
     let (old_pin, old_keys, load) = (guest.pin, boot_on(&cluster, &guest, 0), Load::of(&guest, &[cluster.kms_urls()], 10));
+    let old_copy = cluster.dir().join("old-copy");
+    pull(&cluster, &old_copy);
 
     let pin = std::fs::read_to_string(begin(&mut cluster)).unwrap();
     let new_pin = Pin::of_compose(format!(r#"{{"dstack_kms":{pin}}}"#).as_bytes()).unwrap();
@@ -103,8 +110,11 @@ fn the_roots_are_replaced_under_load_and_the_new_ones_survive_restarts_and_a_tot
     audit_verifies(&mut cluster);
 
     let disk = cluster.destroy(1).unwrap();
+    let (status, _, refusal) = outcome(cluster.with_genesis(["backup", "verify"]).unwrap().arg("--data").arg(&old_copy)).unwrap();
+    assert!(!status.success() && refusal.contains("LOSES FOR EVER the roots of any later generation"), "{refusal}");
     cluster.recover(&disk, &custodians).unwrap();
     assert_eq!(boot_on(&cluster, &guest, 1), new_keys);
+    assert!(pull(&cluster, &old_copy).contains("the copy from before the recovery is kept in"));
     assert_eq!(boot(&cluster, &guest, Some(0)), Err(Some(RefusalCode::GenerationRetired)));
 }
 

@@ -91,6 +91,7 @@ fn no_single_slip_costs_a_cluster_that_cannot_seal_its_keys() {
         a_failed_write_leaves_no_file_and_no_write_replaces_a_key,
         a_wrong_cluster_and_a_wrong_seat_are_refused,
         a_new_operator_has_shown_that_the_key_signs,
+        each_signer_of_a_revocation_reads_what_it_stops,
         a_new_version_keeps_the_keys_of_its_app,
         a_seat_moves_only_to_where_its_node_answers_and_a_file_undoes_a_forced_move,
         a_restart_of_all_nodes_ends_at_the_wrong_machine_and_goes_on_later,
@@ -111,7 +112,8 @@ fn a_second_node_on_a_live_folder_changes_nothing(cluster: &mut Cluster) {
 fn a_failed_write_leaves_no_file_and_no_write_replaces_a_key(cluster: &mut Cluster) {
     let dir = cluster.dir().join("full");
     std::fs::create_dir(&dir).unwrap();
-    std::fs::write(dir.join("old.json"), "old").unwrap();
+    let old = r#"{"manifest_version":2}"#;
+    std::fs::write(dir.join("old.json"), old).unwrap();
     let measure =
         format!("app measure {} --pin {}", compose_file(cluster.dir(), "any", "alpine:3").display(), cluster.pin().unwrap().display());
     for words in ["operator keygen --out new.key".to_owned(), format!("{measure} --force --out old.json")] {
@@ -119,8 +121,11 @@ fn a_failed_write_leaves_no_file_and_no_write_replaces_a_key(cluster: &mut Clust
         limited.current_dir(&dir).args(["-c", "trap '' XFSZ; ulimit -f 0; exec \"$@\"", "sh"]);
         ends(limited.arg(cluster.binaries.path("dstack").unwrap()).args(words.split(' ')), 3, "cannot write");
     }
-    assert_eq!((dir.read_dir().unwrap().count(), std::fs::read_to_string(dir.join("old.json")).unwrap()), (1, "old".to_owned()));
+    assert_eq!((dir.read_dir().unwrap().count(), std::fs::read_to_string(dir.join("old.json")).unwrap()), (1, old.to_owned()));
     check(cluster, &format!("{measure} --force --out operator-1.key"), 2, "holds a secret key");
+    for other in ["plan.toml", &cluster.genesis().join("genesis.bin").display().to_string()] {
+        check(cluster, &format!("{measure} --force --out {other}"), 2, "is no earlier output of this command");
+    }
 }
 
 fn a_wrong_cluster_and_a_wrong_seat_are_refused(cluster: &mut Cluster) {
@@ -154,6 +159,27 @@ fn a_new_operator_has_shown_that_the_key_signs(cluster: &mut Cluster) {
     assert!(approved.contains(&format!("+ operator      {carol} carol\n")), "{approved}");
     let without_alice = format!("policy operators --approvals 1 --revocation-approvals 1 --operator {carol} {ALICE} --dry-run");
     check(cluster, &without_alice, 0, &format!("- operator      {} (YOUR OWN KEY)", cluster.operators[0].public_key));
+
+    // Without Carol, everything would depend on a key that Bob may have lost.
+    let without_carol = format!("{propose} --dry-run");
+    check(cluster, &without_carol, 1, "need 2 of these keys, and only 1 are known to sign");
+    check(cluster, "operator prove --key operator-2.key --name bob --out bob.proof", 0, "");
+    check(cluster, &format!("{without_carol} --proof bob.proof"), 0, "state=dry-run");
+}
+
+fn each_signer_of_a_revocation_reads_what_it_stops(cluster: &mut Cluster) {
+    let all_nodes = format!("policy revoke --platform tdx {ALICE}");
+    let proposed = check(cluster, &all_nodes, 0, "THIS STOPS THE CLUSTER");
+    let approve = format!("policy approve {} {BOB} --dry-run", value(&proposed, "action").unwrap());
+    check(cluster, &approve, 0, "0 of 3 nodes in force; 2 are needed\nTHIS STOPS THE CLUSTER");
+    check(cluster, &format!("{all_nodes} --base-version 0 --sign-only revoke.bin"), 0, "THIS STOPS THE CLUSTER");
+
+    check(cluster, &format!("policy revoke --generation 0 {ALICE}"), 0, "NO APP GETS A KEY of generation 0");
+    await_verdict(cluster, "DOWN");
+    check(cluster, "status", 1, "generation 0 is revoked");
+    let undo = check(cluster, &format!("policy unrevoke --generation 0 {ALICE}"), 0, "state=pending");
+    check(cluster, &format!("policy approve {} {BOB}", value(&undo, "action").unwrap()), 0, "state=applied");
+    await_verdict(cluster, "SERVES");
 }
 
 fn a_new_version_keeps_the_keys_of_its_app(cluster: &mut Cluster) {

@@ -40,7 +40,7 @@ pub(crate) struct Arguments {
     /// Your archive of the audit log; required for an action that prunes the log.
     #[arg(long)]
     archive: Option<PathBuf>,
-    /// File of `dstack operator prove`; required for each key that an action adds to the operators.
+    /// File of `dstack operator prove`; see `dstack policy operators --help`.
     #[arg(long = "proof", value_name = "FILE")]
     proofs: Vec<PathBuf>,
     #[command(flatten)]

@@ -10,7 +10,7 @@ use dstack_protocol::governance::{Action, ActionKind, Entry, Object};
 use dstack_protocol::{UnixMillis, Wire};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 
-use super::progress::{Progress, revocation_impact, unproven_removal};
+use super::progress::{Progress, unproven_removal};
 use super::review::{Accepted, review};
 use super::{description, list, proposal};
 use crate::args;
@@ -64,16 +64,14 @@ impl ActionArguments {
 /// Builds an action, asks for confirmation, signs it, and submits it or writes it to a file.
 pub(crate) fn propose(nodes: &Nodes, arguments: &ActionArguments, kind: ActionKind, object: Object, body: Vec<u8>) -> CommandResult {
     let key = OperatorKey::load(&arguments.key)?;
-    let ask = |timeout| block_on(async { Progress::of(nodes, &object, timeout).await.map_err(|error| error.failure()) });
-    let progress = match (arguments.base_version, &arguments.sign_only) {
-        (None, _) => Some(ask(COMMAND_TIMEOUT)?),
-        // The impact of a revocation is useful to know, but must not hold the revocation up.
-        (Some(_), None) if kind == ActionKind::Revoke => ask(ADVICE_TIMEOUT).ok(),
-        (Some(_), _) => None,
-    };
-    let base_version = arguments.base_version.or(progress.as_ref().map(|progress| progress.version)).unwrap_or_default();
     // Expiry is checked against log time, which stands still while the cluster is down.
-    let now = progress.as_ref().filter(|_| arguments.base_version.is_none()).map_or_else(|| SystemClock::new().now(), |p| p.log_time);
+    let (base_version, now) = match arguments.base_version {
+        Some(base_version) => (base_version, SystemClock::new().now()),
+        None => {
+            let progress = block_on(async { Progress::of(nodes, &object, COMMAND_TIMEOUT).await.map_err(|error| error.failure()) })?;
+            (progress.version, progress.log_time)
+        }
+    };
     let not_after = arguments.not_after(now);
     let action = Action { cluster_id: nodes.folder.cluster_id, kind, object, base_version, body, not_after };
     // Never sign an action that nodes cannot decode.
@@ -83,9 +81,6 @@ pub(crate) fn propose(nodes: &Nodes, arguments: &ActionArguments, kind: ActionKi
         shown += &super::pending::difference(nodes, &action);
     }
     shown += &review(nodes, &action, &key.public_key(), &arguments.accepted)?;
-    if let Some(progress) = progress.filter(|_| kind == ActionKind::Revoke) {
-        shown += &revocation_impact(&progress.revoking);
-    }
     if arguments.dry_run {
         return Ok(format!("{shown}state=dry-run\n"));
     }

@@ -19,6 +19,7 @@ pub(crate) const HELP: &str =
     "This action replaces the whole list, which `dstack cluster members` shows. It needs k approvals of the present
 operators and waits for the timelock. If fewer than --approvals of the keys can sign, nothing can ever be changed
 again. So the owner of each new key runs `dstack operator prove`, and everybody who signs the list needs that file.
+If a key leaves or --approvals rises, each signer needs so many proofs that, with their own key, they reach --approvals.
 
 Example: dstack policy operators --approvals 2 --revocation-approvals 1 --operator HEX,HEX --proof carol.proof --key alice.key";
 
@@ -29,7 +30,7 @@ pub(crate) struct Arguments {
     /// Public key of an operator who stays; may be repeated.
     #[arg(long = "operator", required_unless_present = "proofs", value_delimiter = ',')]
     operators: Vec<String>,
-    /// File of `dstack operator prove` of an operator who joins; may be repeated.
+    /// File of `dstack operator prove` of an operator who joins or stays; may be repeated.
     #[arg(long = "proof", value_name = "FILE")]
     proofs: Vec<PathBuf>,
     /// Approvals that a change needs (k).

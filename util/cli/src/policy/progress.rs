@@ -62,6 +62,11 @@ pub(super) fn revocation_impact(revoking: &Value) -> String {
     format!("{leaves}  approvals     {k}, unless {needed} of those nodes sign that they serve now\n")
 }
 
+/// Takes the place of [`revocation_impact`] where no quorum of nodes was asked, or answered.
+pub(super) fn unknown_impact() -> String {
+    format!("warning: the nodes have not said how many would remain; if those are too few, THIS STOPS THE CLUSTER\n{WAY_BACK}\n")
+}
+
 /// Explains why the revocation of a node is pending, and what to do.
 pub(super) fn unproven_removal(revoking: &Value) -> String {
     let Some(needed) = revoking.get("needed").and_then(Value::as_u64) else { return String::new() };

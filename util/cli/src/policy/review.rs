@@ -15,6 +15,7 @@ use dstack_protocol::printable::line;
 use dstack_protocol::roster::Roster;
 use dstack_protocol::{AppId, Seat, Wire as _};
 
+use super::progress::{Progress, revocation_impact, unknown_impact};
 use super::{registry, roster};
 use crate::cluster::{ClusterFolder, seat_list, survey};
 use crate::failure::{CommandResult, Failure};
@@ -30,6 +31,8 @@ enum Risk {
     UnreachedAddress,
     /// A seat leaves whose node runs, while one stays whose node does not answer.
     SilentMember,
+    /// Too few keys of a new list of operators are known to sign.
+    UnprovenOperators,
 }
 
 /// The risks that the operator takes.
@@ -51,23 +54,27 @@ struct Finding {
 /// Returns further lines for `signer` to read. An operator who signs offline gets only the checks that need no node.
 pub(super) fn review(nodes: &Nodes, action: &Action, signer: &[u8; 32], accepted: &Accepted) -> CommandResult {
     let undecodable = |error| Failure::wrong(format!("the action's body: {error}"), "do not sign it");
+    let mut text = String::new();
     let findings = match (action.kind, &action.object) {
         (ActionKind::SetOperators, _) => {
-            return of_operators(&nodes.folder, &OperatorsBody::decode(&action.body).map_err(undecodable)?, signer);
+            let next = OperatorsBody::decode(&action.body).map_err(undecodable)?;
+            text = of_operators(&nodes.folder, &next, signer)?;
+            Vec::from_iter(lockout(&nodes.folder, &next, signer))
         }
+        (ActionKind::Revoke, Object::Seat(seat))
+            if !nodes.is_offline && nodes.folder.directory.grants().iter().all(|it| it.seat < *seat) =>
+        {
+            let what = format!("the cluster never had a seat {seat}, so this would stop no node, and shut out a later one");
+            return Err(Failure::usage(what, "see `dstack cluster members`"));
+        }
+        (ActionKind::Revoke, object) => return Ok(of_revocation(nodes, object)),
         _ if nodes.is_offline => Vec::new(),
         (ActionKind::SetAppPolicy, Object::App(app_id)) => {
             block_on(of_app(nodes, *app_id, &AppPolicy::decode(&action.body).map_err(undecodable)?))?
         }
-        (ActionKind::Revoke, Object::App(_)) => return Ok(of_revocation(nodes, &action.object)),
-        (ActionKind::Revoke, Object::Seat(seat)) if nodes.folder.directory.grants().iter().all(|grant| grant.seat < *seat) => {
-            let what = format!("the cluster never had a seat {seat}, so this would stop no node, and shut out a later one");
-            return Err(Failure::usage(what, "see `dstack cluster members`"));
-        }
         (ActionKind::SetRoster, _) => block_on(of_roster(nodes, &Roster::decode(&action.body).map_err(undecodable)?))?,
         _ => Vec::new(),
     };
-    let mut text = String::new();
     for Finding { risk, what, instead } in findings {
         if !accepted.risks.contains(&risk) {
             let name = risk.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
@@ -104,14 +111,27 @@ async fn of_app(nodes: &Nodes, app_id: AppId, policy: &AppPolicy) -> Result<Vec<
     Ok(finding.into_iter().collect())
 }
 
-/// The revocation of a mistyped id is applied too, and the operator would believe the app stopped. It is only a warning, because nothing may
-/// hold a revocation up, and because one also voids a pending registration.
-fn of_revocation(nodes: &Nodes, app: &Object) -> String {
-    match block_on(registry::Standing::of(nodes, app, ADVICE_TIMEOUT)) {
-        Ok(standing) if standing.policy.is_none() && standing.pending.is_empty() => {
-            "warning: no app with this id is registered, so this STOPS NO GUEST that has keys; see `dstack app list`\n".to_owned()
-        }
-        _ => String::new(),
+/// Says what a revocation stops. That is only a warning, and needs no node, because nothing may hold a revocation up.
+fn of_revocation(nodes: &Nodes, object: &Object) -> String {
+    let stops = |what: &str| format!("warning: {what}, until k operators undo this with `dstack policy unrevoke` and the timelock ends\n");
+    let impact = || {
+        let ask = async { Progress::of(nodes, object, ADVICE_TIMEOUT).await.map_err(|error| error.failure()) };
+        let progress = if nodes.is_offline { None } else { block_on(ask).ok() };
+        progress.map_or_else(unknown_impact, |progress| revocation_impact(&progress.revoking))
+    };
+    match object {
+        Object::App(_) if nodes.is_offline => String::new(),
+        // The revocation of a mistyped id is applied too, and the operator would believe the app stopped.
+        Object::App(_) => match block_on(registry::Standing::of(nodes, object, ADVICE_TIMEOUT)) {
+            Ok(standing) if standing.policy.is_none() && standing.pending.is_empty() => {
+                "warning: no app with this id is registered, so this STOPS NO GUEST that has keys; see `dstack app list`\n".to_owned()
+            }
+            _ => String::new(),
+        },
+        Object::Generation(generation) => stops(&format!("NO APP GETS A KEY of generation {generation}, not even to open its disk")),
+        Object::Delegation => stops("NO ADOPTED APP GETS A KEY"),
+        Object::Platform(platform) => stops(&format!("NO GUEST ON {} GETS A KEY", platform.name())) + &impact(),
+        _ => impact(),
     }
 }
 
@@ -187,8 +207,8 @@ fn of_operators(folder: &ClusterFolder, next: &OperatorsBody, signer: &[u8; 32])
         text += &format!("- operator      {}\n", described(key));
     }
     for key in next.operators.iter().filter(|key| !present.keys.contains(*key)) {
-        if Proof::known(folder, key).is_none() {
-            let what = format!("nobody has shown that the new key {} can sign", hex::encode(key));
+        if !is_proven(folder, key) {
+            let what = format!("nobody has shown that the new key {} can sign, in the last 30 days", hex::encode(key));
             return Err(Failure::wrong(what, "have its owner run `dstack operator prove`, and give that file as --proof"));
         }
         text += &format!("+ operator      {}\n", described(key));
@@ -197,4 +217,23 @@ fn of_operators(folder: &ClusterFolder, next: &OperatorsBody, signer: &[u8; 32])
         text += "warning: every key must sign, so after the loss of one nothing can ever be changed again\n";
     }
     Ok(text)
+}
+
+/// The operators in force have just reached their quorum, so a list that only grows can do that too. Any other must show it.
+fn lockout(folder: &ClusterFolder, next: &OperatorsBody, signer: &[u8; 32]) -> Option<Finding> {
+    let present = folder.directory.operators();
+    let only_grows = next.k <= present.k && present.keys.iter().all(|key| next.operators.contains(key));
+    let proven = next.operators.iter().filter(|key| *key == signer || is_proven(folder, key)).count();
+    (!only_grows && proven < usize::from(next.k)).then(|| Finding {
+        risk: Risk::UnprovenOperators,
+        what: format!(
+            "a change would need {} of these keys, and only {proven} are known to sign; if too many are lost, NOTHING CAN EVER BE CHANGED AGAIN",
+            next.k
+        ),
+        instead: "have operators who stay run `dstack operator prove`, and give their files as --proof".to_owned(),
+    })
+}
+
+fn is_proven(folder: &ClusterFolder, key: &[u8; 32]) -> bool {
+    Proof::known(folder, key).is_some_and(|proof| proof.is_recent())
 }

@@ -27,6 +27,7 @@ pub(crate) fn describe(file: &RecoveryFile, state: &State) -> String {
     if package.is_some_and(|package| !dstack_ledger::commands::backup::has(package, newest)) {
         row("GIVES UP", format!("generation {newest}, which this package lacks; sign only if no app has moved to it"));
     }
+    row("roots", format!("up to generation {newest}; if the cluster had a later one, all data under its keys is LOST"));
     row("collateral", hex::encode(recover.collateral_id));
     for grant in &recover.seats {
         let lifted = if governance.revoked.contains(&Object::Seat(grant.seat)) { ", NO LONGER REVOKED" } else { "" };
