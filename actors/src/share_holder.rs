@@ -305,6 +305,11 @@ impl ShareHolderPool {
         self.of(id.generation).change(|shares| shares.kept.insert((id.epoch, root), (id, Locked::new(copy(share)))));
     }
 
+    /// Wipes the shares of that generation whose epoch is later than that of `id`.
+    pub(crate) fn erase_after(&self, id: ShareId) {
+        self.of(id.generation).change(|shares| shares.kept.retain(|(epoch, _), _| *epoch <= id.epoch));
+    }
+
     pub(crate) fn kept(&self, root: RootTag, id: ShareId) -> Option<Secret<32>> {
         self.of(id.generation)
             .view(|shares| shares.kept.get(&(id.epoch, root)).filter(|(kept, _)| *kept == id).map(|(_, share)| copy(share)))

@@ -217,6 +217,9 @@ impl Participation {
         Ok(match received.map_err(|error| Refusal::new(RefusalCode::Internal, "sub-shares for this node", error.to_string()))? {
             (Checked::Ready(ready), Some(share)) => {
                 shares::store(parts, root, id, share)?;
+                if self.open.what == CeremonyKind::Reshare {
+                    shares::erase_after(parts, id)?;
+                }
                 vec![(MessageKind::Ready, ReadyBody { setup, ..ready }.encode())]
             }
             (Checked::Complaints(complaints), _) => {

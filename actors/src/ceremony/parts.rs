@@ -31,11 +31,11 @@ pub trait ShareFiles: Send + Sync {
     /// # Errors
     /// A description of the failure. The node reports Ready only after a later call succeeds.
     fn save(&self, name: &ShareName, share: &Locked<32>) -> Result<(), String>;
-    /// Durably removes the shares of all epochs before `epoch`, and those of all generations before `generation`.
+    /// Durably removes the shares of each generation and epoch that `is_obsolete`.
     ///
     /// # Errors
     /// A description of the failure. The node reports the erasure only after a later call succeeds.
-    fn erase_before(&self, epoch: Epoch, generation: Generation) -> Result<(), String>;
+    fn erase(&self, is_obsolete: &dyn Fn(Generation, Epoch) -> bool) -> Result<(), String>;
 }
 
 /// Dependencies of the ceremony task.

@@ -52,7 +52,7 @@ impl Shares {
         }
         if let Some(permit) = seen.erasure.filter(|permit| permit.epoch() > self.erased_before.max(Epoch(1))) {
             parts.shares.erase(permit);
-            let erased = parts.files.erase_before(permit.epoch(), permit.generation());
+            let erased = parts.files.erase(&|generation, epoch| epoch < permit.epoch() || generation < permit.generation());
             erased.map_err(|reason| Refusal::new(RefusalCode::Internal, "erased shares", reason))?;
             self.erased_before = permit.epoch();
             info!(before_epoch = permit.epoch().0, "old shares erased");
@@ -105,6 +105,16 @@ pub(super) fn store(parts: &Parts, root: RootTag, id: ShareId, share: Secret<32>
     })?;
     parts.shares.keep(root, id, &share);
     Ok(())
+}
+
+/// Erases the shares of the epochs after that of `id`, which this node is receiving in a resharing.
+///
+/// They are of a history that a forger made this node follow for a while. Old shares are erased in the order of their epochs, so these would
+/// outlast the next refreshes, and still fit the share that the forger took in that history.
+pub(super) fn erase_after(parts: &Parts, id: ShareId) -> Result<(), Refusal> {
+    parts.shares.erase_after(id);
+    let erased = parts.files.erase(&|generation, epoch| generation == id.generation && epoch > id.epoch);
+    erased.map_err(|reason| Refusal::new(RefusalCode::Internal, "erased shares", reason))
 }
 
 /// The kept or sealed share, if it belongs to `sharing`. One of the same name may be left from an attempt that was aborted.

@@ -1,16 +1,17 @@
 //! Forged states that a review has given to holders. The simulator searches the whole kind (`chaos/sim/src/forgery.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use dstack_actors::ceremony::ShareFiles as _;
 use dstack_actors::ports::Evidence as _;
 use dstack_actors::signing::wire::RunAsk;
 use dstack_guard::{Challenge, Confirmation, Guard, Position, Recipient, VerifiedJoins, doubtful_dealers, join_report_data};
 use dstack_ledger::KmsMachine;
 use dstack_ledger::commands::ceremony::opening;
 use dstack_ledger::runs::run_of;
-use dstack_protocol::ceremony::{CeremonyKind, JoinBody, MessageKind};
+use dstack_protocol::ceremony::{CeremonyKind, JoinBody, MessageKind, Open};
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::release::Go;
 use dstack_protocol::rpc::PATH_PEER_SIGN_COMMIT;
@@ -22,8 +23,10 @@ use dstack_test_cluster::client::Client;
 use dstack_test_cluster::cluster::{APP, Cluster, DeviceEvidence};
 use dstack_test_cluster::holders::Node;
 use dstack_test_cluster::members::{Member, Net, node_verifier};
-use dstack_test_cluster::run;
+use dstack_test_cluster::{run, until};
 use dstack_threshold::dkg::EncryptionKey;
+use dstack_threshold::share::{RootShare, ShareId};
+use dstack_threshold::share_file::ShareName;
 
 const OLD: Generation = Generation(0);
 /// The statement by which the root CA would hand all native guests over to roots that the attacker made.
@@ -238,6 +241,89 @@ fn a_dealer_deals_only_to_evidence_that_covers_its_own_recent_challenge() {
 
         fresh.insert(NodeIndex(3), old[&NodeIndex(3)].clone());
         assert_refused(deal(&state, &fresh, 0), RefusalCode::OutOfOrder, "evidence of every holder that this node has verified");
+    });
+}
+
+/// Gives the members a state in which an attempt is open that `apply` never saw. The attacker leads, so nobody aborts it.
+fn forge_attempt(cluster: &Cluster, members: &[Member], mut state: State, open: Open) {
+    let sources =
+        Sources(state.roots.iter().filter(|_| open.what == CeremonyKind::Reshare).map(|(name, row)| (*name, row.clone())).collect());
+    members.iter().for_each(|member| member.log.set_leads(false));
+    state.challenges.clear();
+    state.attempts = open.attempt;
+    state.attempt = Some(AttemptRow {
+        awaited: open.holders.iter().copied().collect(),
+        open,
+        sources,
+        custodians: None,
+        round_since: state.log_time,
+        joins: BTreeMap::new(),
+        messages: Vec::new(),
+        ended: false,
+        convicted: [].into(),
+    });
+    cluster.log.install(KmsMachine::new(Arc::clone(&cluster.definition)).restored(&state.to_bytes()).unwrap());
+}
+
+/// The kinds of messages that the members post in the open attempt after their Joins.
+async fn posted_after_the_joins(cluster: &Cluster) -> BTreeSet<MessageKind> {
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    let attempt = cluster.log.read(|state| state.attempt.clone()).unwrap();
+    assert_eq!(attempt.joins.len(), 3);
+    attempt.messages.iter().map(|message| message.kind).collect()
+}
+
+#[test]
+fn nobody_deals_a_share_of_an_epoch_that_no_refresh_would_erase() {
+    for (new_epoch, posted) in [(2, [MessageKind::Deal, MessageKind::Ready].into()), (1 << 60, BTreeSet::new())] {
+        run(async {
+            let (cluster, net) = (Cluster::new(3, 0).without_identity(), Net::new());
+            let members = Member::formed(&cluster, &net).await;
+            let (state, all) = (cluster.log.read(State::clone), Vec::from_iter((1..=3).map(NodeIndex)));
+            let open = Open { new_epoch: Epoch(new_epoch), ..opening(&state, CeremonyKind::Reshare, all[..2].to_vec(), all) };
+            forge_attempt(&cluster, &members, state, open);
+            assert_eq!(posted_after_the_joins(&cluster).await, posted);
+        });
+    }
+}
+
+#[test]
+fn no_key_generation_overwrites_a_share_in_force() {
+    // The second time, the processes have lost their logs, and the forged state has no roots at all.
+    for has_roots in [true, false] {
+        run(async {
+            let (cluster, net) = (Cluster::new(3, 0).without_identity(), Net::new());
+            let (blank, members) = (cluster.log.read(State::clone), Member::formed(&cluster, &net).await);
+            let (real, all) = (cluster.log.read(State::clone), Vec::from_iter((1..=3).map(NodeIndex)));
+            let open = Open { attempt: 7, roots: cluster.root_tags.to_vec(), ..opening(&blank, CeremonyKind::Dkg, all.clone(), all) };
+            if !has_roots {
+                members.iter().for_each(|member| member.shares.guard_mut().begin_log(Some(real.clone())));
+            }
+            forge_attempt(&cluster, &members, if has_roots { real } else { blank }, open);
+            assert_eq!(posted_after_the_joins(&cluster).await, [MessageKind::Commit, MessageKind::Deal].into());
+        });
+    }
+}
+
+#[test]
+fn a_refresh_erases_the_shares_of_a_history_that_ran_ahead() {
+    run(async {
+        let (cluster, net) = (Cluster::new(3, 0).without_identity(), Net::new());
+        let victim = &Member::formed(&cluster, &net).await[1];
+        let (state, id) = (cluster.log.read(State::clone), ShareId { index: NodeIndex(2), generation: OLD, epoch: Epoch(9) });
+        let name = |epoch| ShareName::share(cluster.id, RootTag::Prf, OLD, epoch, id.index);
+        let share_as = |epoch| {
+            let (secret, sharing) = (victim.files.load(&name(Epoch(1))).unwrap(), (&state.roots[&(OLD, RootTag::Prf)]).into());
+            RootShare::new(RootTag::Prf, state.genesis.ca_algorithm, ShareId { epoch, ..id }, &sharing, secret).unwrap()
+        };
+        victim.files.save(&name(id.epoch), share_as(id.epoch).scalar()).unwrap();
+        victim.shares.install(share_as(id.epoch));
+        victim.shares.install(share_as(Epoch(1)));
+        assert_eq!(victim.shares.epochs_kept(RootTag::Prf), [Epoch(1), id.epoch]);
+
+        assert_eq!(cluster.govern(ActionKind::Refresh, Object::Shares, 1u64.to_be_bytes().to_vec()), None);
+        until("the erasure", || (victim.shares.epochs_kept(RootTag::Prf) == [Epoch(2)]).then_some(())).await;
+        assert!(victim.files.load(&name(id.epoch)).is_none());
     });
 }
 

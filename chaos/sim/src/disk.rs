@@ -252,12 +252,12 @@ impl ShareFiles for Mounted {
         saved.map_err(|error| error.to_string())
     }
 
-    fn erase_before(&self, epoch: Epoch, generation: Generation) -> Result<(), String> {
-        let old: Vec<_> = self.disk.borrow().shares.keys().copied().filter(|name| name.0 < epoch || name.1 < generation).collect();
+    fn erase(&self, is_obsolete: &dyn Fn(Generation, Epoch) -> bool) -> Result<(), String> {
+        let old: Vec<_> = self.disk.borrow().shares.keys().copied().filter(|name| is_obsolete(name.1, name.0)).collect();
         let erased = old.into_iter().try_for_each(|name| {
             self.change(Port::Share, |disk| {
-                // A share that only its generation condemns is left from an aborted attempt, and was never in force.
-                if name.0 < epoch {
+                // A share that would stay in a later generation is left from an abandoned attempt, and was never in force.
+                if is_obsolete(Generation(u32::MAX), name.0) {
                     self.process.record(Event::ShareErased { node: self.process.seat, epoch: name.0 });
                 }
                 disk.shares.remove(&name);

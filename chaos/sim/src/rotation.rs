@@ -77,7 +77,9 @@ pub(crate) async fn repeat(world: World) {
 pub(crate) async fn advance(world: World) {
     let (Some(seat), Some(seen @ (step, newest))) = (world.leader(), look(world)) else { return sleep(200).await };
     let act = |what, kind, object, body| clients::act(world, seat, what, kind, object, body);
-    let move_apps = |pace, pinned| act("move", ActionKind::MoveApps, Object::Apps, Move { generation: newest, pace, pinned }.encode());
+    let pk_prf = world.read(|state| state.pk_prf(newest)).flatten();
+    let move_apps =
+        |pace, pinned| act("move", ActionKind::MoveApps, Object::Apps, Move { generation: newest, pk_prf, pace, pinned }.encode());
     let answer = match step {
         Step::Wait => return sleep(100).await,
         Step::Generate => act("new generation", ActionKind::NewGeneration, Object::Generation(Generation(newest.0 + 1)), vec![]).await,

@@ -282,8 +282,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Arc<Vec<u8>>) -> Result<(), io::Error> {
-        // The server has checked it on receipt (crate::server), or it comes from this node's store, whose records are authenticated.
-        let restored = self.state.read()?.reloaded(&snapshot).map_err(io::Error::other)?;
+        // The first snapshot may come from this node's store, whose key a thief may have taken in an earlier process. He could then write
+        // a state with custodians of his own, so it is checked like one from a peer. The server has checked each later one on receipt.
+        let restore = if self.applied.is_none() { KmsMachine::restored } else { KmsMachine::reloaded };
+        let restored = restore(&*self.state.read()?, &snapshot).map_err(io::Error::other)?;
         self.disk.save_snapshot(meta, Arc::clone(&snapshot)).await?;
         let size = restored.size();
         self.leaves.skip_to(size).await?;

@@ -22,6 +22,8 @@ use dstack_protocol::{
     ceremony::{Message, MessageKind},
     codec::sha256,
     command::{Command, CommandAnswer},
+    governance::{Action, ActionKind, Object},
+    state::{ProofRow, State},
 };
 use dstack_raft::{
     AppliedAt, AppliedObserver, Committed, Halt, LeafSink, Parts, ProposeError, RaftConfig, RaftHandle, RpcKind, Transport, TransportError,
@@ -150,13 +152,21 @@ impl World {
         CertificateSource::new(certificate.unwrap())
     }
 
-    /// Starts the node of `seat` on the files that it had before.
-    async fn node(&self, seat: u16, engine: EngineKind) -> Node {
+    async fn store(&self, seat: u16, engine: EngineKind) -> LogStore {
         let dir = self.dir.path().join(seat.to_string());
         std::fs::create_dir_all(&dir).unwrap();
         let key = RecordKey::new(Secret::from_fn(|bytes: &mut [u8; 32]| bytes.fill(seat as u8)));
         // The threads of an earlier run release the files some time after its end.
-        let store = eventually("free store", || LogStore::open(&StoreConfig::new(engine, dir.join("store")), &key).ok()).await;
+        eventually("free store", || LogStore::open(&StoreConfig::new(engine, dir.join("store")), &key).ok()).await
+    }
+
+    /// Starts the node of `seat` on the files that it had before.
+    async fn node(&self, seat: u16, engine: EngineKind) -> Node {
+        self.try_node(seat, engine).await.unwrap()
+    }
+
+    async fn try_node(&self, seat: u16, engine: EngineKind) -> Result<Node, String> {
+        let (store, dir) = (self.store(seat, engine).await, self.dir.path().join(seat.to_string()));
         let writer = Arc::new(LogWriter::start(Arc::new(store), 1024).unwrap());
         let audit = AuditLog::open(dir.join("audit"), None).unwrap();
         let sink = Sink { audit: audit.clone(), defers: Arc::default(), is_unflushed: Arc::default() };
@@ -177,7 +187,7 @@ impl World {
             electorate: None,
         })
         .await
-        .unwrap();
+        .map_err(|error| error.to_string())?;
         let setup = Setup {
             source: self.source(seat),
             node_verifier: self.peer_verifier(),
@@ -192,7 +202,7 @@ impl World {
         let server = Server::bind("127.0.0.1:0".parse().unwrap(), setup).await.unwrap();
         let (address, shutdown) = (server.local_address().unwrap(), CancellationToken::new());
         let server = tokio::spawn(server.run(shutdown.clone()));
-        Node { seat, engine, raft, peers, sink, observer, address, server, shutdown }
+        Ok(Node { seat, engine, raft, peers, sink, observer, address, server, shutdown })
     }
 
     /// Three connected nodes that have applied the genesis document.
@@ -334,6 +344,30 @@ async fn nodes_start_from_their_logs_and_snapshots_on_sled() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_start_from_their_logs_and_snapshots_on_redb() {
     start_from_logs_and_snapshots(EngineKind::Redb).await;
+}
+
+/// The thief has the key of the store, so his records authenticate.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stored_snapshot_is_checked_like_a_received_one() {
+    let world = World::new();
+    let mut nodes = world.formed([EngineKind::Redb; 3]).await;
+    commit(&nodes[0], Command::Checkpoint, &mut 0).await;
+    eventually("snapshot", || nodes[0].raft.status().snapshot_index).await;
+    let (seat, engine) = nodes.remove(0).kill().await;
+
+    let store = world.store(seat, engine).await;
+    let (record, bytes) = store.load_snapshot(u64::MAX).unwrap().unwrap();
+    let mut state = State::from_bytes(&bytes).unwrap();
+    let (cluster_id, object) = (*world.definition.cluster_id(), Object::Custodians);
+    let (kind, body) = (ActionKind::SetCustodians, b"the thief's keys".to_vec());
+    let action = Action { cluster_id, kind, object: object.clone(), base_version: 0, body, not_after: NOW };
+    state.governance.versions.insert(object.clone(), 1);
+    state.governance.proofs.insert(object, ProofRow { action, operators: 0, approvals: Vec::new(), monos: Vec::new() });
+    store.save_snapshot(&record.meta, &state.to_bytes()).unwrap();
+    drop(store);
+
+    let refusal = world.try_node(seat, engine).await.map(drop).unwrap_err();
+    assert!(refusal.contains("snapshot: governance"), "{refusal}");
 }
 
 async fn start_from_logs_and_snapshots(engine: EngineKind) {

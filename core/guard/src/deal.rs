@@ -142,6 +142,10 @@ impl Guard {
         self.check_sources(state, attempt)?;
         match attempt.open.what {
             CeremonyKind::Reshare => {
+                // Shares are erased in the order of their epochs. One of a far later epoch would outlast every refresh.
+                if attempt.open.old_epoch.0.checked_add(1) != Some(attempt.open.new_epoch.0) {
+                    return refuse("the epoch after that of the dealt share");
+                }
                 check_recipients(state, cluster_id, attempt, verified)?;
                 check_challenge(state, challenge)?;
             }
@@ -175,7 +179,7 @@ impl Guard {
         // A share is stored under its generation and epoch, so the new one would take the place of one in force.
         let replaces =
             |name| state.roots.get(name).is_some_and(|row| attempt.open.what == CeremonyKind::Dkg || row.epoch >= attempt.open.new_epoch);
-        if names(attempt).iter().any(replaces) {
+        if names(attempt).iter().any(replaces) || self.is_forming_again(state) {
             return refuse("new roots, or a later epoch");
         }
         let mut in_force = BTreeMap::new();

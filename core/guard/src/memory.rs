@@ -77,7 +77,8 @@ impl Missing {
         // One node and the hosts can found another log with a blank process, and so own its signers.
         let [our_founders, their_founders] = [seen, state].map(|state| state.members.get(&0));
         let has_other_founders = !seen.roots.is_empty() && our_founders.is_some() && our_founders != their_founders;
-        if has_other_founders || !keeps_successors || !seen.seating.retired.keys().all(is_retired) {
+        if has_other_founders || history::is_forming_again(seen, state) || !keeps_successors || !seen.seating.retired.keys().all(is_retired)
+        {
             objects.insert(Object::Roster);
         }
         Self { objects, keys: history::lost_keys(seen, state) }
@@ -134,6 +135,11 @@ impl Guard {
             Scope::Cluster | Scope::App(_) => None,
         };
         lost_key.map_or(Ok(()), |app_id| behind(format!("a key of app {app_id}")))
+    }
+
+    /// Whether `state` waits for its first roots or for a recovery, although an earlier log of this process had roots in force.
+    pub(crate) fn is_forming_again(&self, state: &State) -> bool {
+        self.seen.iter().any(|seen| history::is_forming_again(seen, state))
     }
 
     /// Adds to the trusted sharings. Those in force in `state` are never the ones that make room.

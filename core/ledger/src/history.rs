@@ -102,6 +102,14 @@ pub fn changed_by_former_operators<'a>(seen: &State, state: &'a State) -> impl I
     objects.filter(move |object| Register::ALL.iter().filter_map(|register| register.last(state, object)).any(is_late))
 }
 
+/// Whether `own` has roots in force, and `next` waits for a first key generation or for a recovery.
+///
+/// In those two ceremonies a holder has no trusted sharings to compare the new ones with, so a forger must not lead it back to them.
+pub fn is_forming_again(own: &State, next: &State) -> bool {
+    let has_roots_in_force = |state: &State| !state.roots.is_empty() && state.resharing.recovering.is_none();
+    has_roots_in_force(own) && !has_roots_in_force(next)
+}
+
 /// The apps with a published env key or a pinned key in `own` that `next` lacks. Without its row, one node could have the env key computed
 /// again with itself as the combiner, or have another key signed for the app.
 pub fn lost_keys(own: &State, next: &State) -> BTreeSet<AppId> {

@@ -410,7 +410,7 @@ impl KmsMachine {
         self.with_state((!bytes.is_empty()).then(|| snapshot::checked(&self.definition, bytes, self.newest)).transpose()?)
     }
 
-    /// Like [`Self::restored`], for a snapshot that this node has made or checked itself. Its signatures are not verified again.
+    /// Like [`Self::restored`], for a snapshot that this process has checked already. Its signatures are not verified again.
     pub fn reloaded(&self, bytes: &[u8]) -> Result<Self, String> {
         self.with_state((!bytes.is_empty()).then(|| snapshot::decoded(&self.definition, bytes, self.newest)).transpose()?)
     }

@@ -112,6 +112,9 @@ pub(crate) fn continues(own: &State, next: &State) -> Result<(), String> {
     if next.size < own.size || next.log_time < own.log_time || next.format < own.format {
         return missing("it is older");
     }
+    if history::is_forming_again(own, next) {
+        return missing("it waits for its roots again");
+    }
     if own.admissions.iter().any(|(index, row)| next.admissions.get(index).is_none_or(|same| same.admit != row.admit)) {
         return missing("another node was admitted");
     }

@@ -11,7 +11,9 @@ use crate::limits::POLICY_BYTES_MAX;
 use crate::{enum_names, wire_layout};
 
 /// Most apps that one move may leave behind.
-pub const PINNED_MAX: usize = (POLICY_BYTES_MAX - 7) / 20;
+pub const PINNED_MAX: usize = (POLICY_BYTES_MAX - 39) / 20;
+/// The bit beside a move's pace which says that a public key follows.
+const HAS_KEY: u8 = 0x80;
 /// Most successors in one answer.
 pub const SUCCESSORS_MAX: usize = 255;
 
@@ -28,11 +30,16 @@ pub enum Pace {
 enum_names!(Pace: NextBoot => "next-boot", AtOnce => "at-once",);
 enum_bytes!(Pace as "pace", else "unknown pace");
 
-/// Body of [`crate::governance::ActionKind::MoveApps`]: `generation(4) ‖ pace(1) ‖ count(2) ‖ { app_id(20) }* ascending`.
+/// Body of [`crate::governance::ActionKind::MoveApps`]: `generation(4) ‖ 0x80 + pace(1) ‖ pk_prf(32) ‖ count(2) ‖ { app_id(20) }* ascending`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Move {
     /// The generation whose keys apps get from now on.
     pub generation: Generation,
+    /// The public key of that generation's root `prf`. Nodes that a host keeps in a past state can replay the operators' actions, and
+    /// generate roots of their own under the same number, but not under this key.
+    ///
+    /// `None` only in a backup of 0.2.0, whose moves lack the key and the bit `0x80`.
+    pub pk_prf: Option<[u8; 32]>,
     /// What running guests still get.
     pub pace: Pace,
     /// The apps that stay with the generation before.
@@ -42,14 +49,23 @@ pub struct Move {
 impl Wire for Move {
     const BYTES_MAX: usize = POLICY_BYTES_MAX;
     fn write(&self, w: &mut Writer) {
-        w.u32(self.generation.0).u8(self.pace.byte()).count2(self.pinned.len());
+        w.u32(self.generation.0);
+        match &self.pk_prf {
+            Some(pk_prf) => w.u8(HAS_KEY | self.pace.byte()).raw(pk_prf),
+            None => w.u8(self.pace.byte()),
+        };
+        w.count2(self.pinned.len());
         self.pinned.iter().for_each(|app_id| _ = w.raw(&app_id.0));
     }
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let (generation, pace, count) = (Generation::read("generation", r)?, Pace::read(r)?, r.count2("pinned", PINNED_MAX)?);
+        let (generation, flags) = (Generation::read("generation", r)?, r.u8("pace")?);
+        let pace = Pace::from_byte(flags & !HAS_KEY).ok_or(DecodeError::Field { field: "pace", reason: "unknown pace" })?;
+        let pk_prf = (flags & HAS_KEY != 0).then(|| r.array("pk_prf")).transpose()?;
+        // A move of 0.2.0 has room for two more apps.
+        let count = r.count2("pinned", if pk_prf.is_some() { PINNED_MAX } else { PINNED_MAX + 2 })?;
         let pinned = r.list("pinned", count, 20, |r| AppId::read("app_id", r))?;
         ascending("pinned", pinned.iter())?;
-        Ok(Self { generation, pace, pinned: pinned.into_iter().collect() })
+        Ok(Self { generation, pk_prf, pace, pinned: pinned.into_iter().collect() })
     }
 }
 

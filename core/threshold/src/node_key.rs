@@ -43,12 +43,14 @@ struct Key {
     drawn_for: Occasion,
     seed: Locked<32>,
     public: [u8; 32],
+    /// Whether it comes from the sealed file. A thief who once took the key of such a file can write one with keys of his own.
+    is_loaded: bool,
 }
 
 impl Key {
     fn new(drawn_for: Occasion, seed: Secret<32>) -> Self {
         let public = seed.expose(|seed| SigningKey::from_bytes(seed).verifying_key().to_bytes());
-        Self { drawn_for, seed: Locked::new(seed), public }
+        Self { drawn_for, seed: Locked::new(seed), public, is_loaded: false }
     }
 
     fn sign(&self, bytes: &[u8]) -> [u8; 64] {
@@ -87,10 +89,11 @@ impl NodeKey {
         self.read().all().find(|key| key.public == *public).map(|key| key.sign(bytes))
     }
 
-    /// The public key to offer on `occasion`. It is made from `seed` unless one exists, because any earlier offer may still be accepted.
+    /// The public key to offer on `occasion`. It is made from `seed` unless this process has drawn one, because any earlier offer may
+    /// still be accepted. A key from the file is never offered, so fresh evidence vouches for no key that a thief has planted.
     pub fn draw(&self, occasion: Occasion, seed: Secret<32>) -> [u8; 32] {
         let mut held = self.write();
-        if let Some(key) = held.all().find(|key| key.drawn_for == occasion) {
+        if let Some(key) = held.all().find(|key| key.drawn_for == occasion && !key.is_loaded) {
             return key.public;
         }
         if held.others.len() >= OTHERS_MAX {
@@ -151,7 +154,7 @@ impl NodeKey {
         let next = |r: &mut Reader<'_>| {
             let drawn_for = Occasion::read(r)?;
             let seed = share_file::open(sealing, &seed_name(name, &public, drawn_for), &r.array::<FILE_BYTES>("signing key")?)?;
-            Ok::<_, ShareFileError>(Key::new(drawn_for, seed))
+            Ok::<_, ShareFileError>(Key { is_loaded: true, ..Key::new(drawn_for, seed) })
         };
         let in_use = next(&mut r)?;
         let count = (file.len() - FILE_BYTES) / (Occasion::BYTES_MAX + FILE_BYTES) - 1;
@@ -248,6 +251,16 @@ mod tests {
         assert!(keys.sign_as(&first, b"m").is_some());
         keys.erase_before(occasion(1));
         assert_eq!((keys.public(), keys.held(), keys.sign_as(&first, b"m")), (first, vec![next], None));
+    }
+
+    #[test]
+    fn a_key_from_the_file_is_never_offered_but_can_come_into_force() {
+        let sealing = SealingKey::derive(&CLUSTER, b"m", None, Some(&seed(5))).unwrap();
+        let (name, keys) = (ShareName::node_key(CLUSTER, NodeIndex(2)), key(1));
+        let stored = keys.draw(occasion(0), seed(2));
+        let opened = NodeKey::open(&sealing, &name, &keys.seal(&sealing, &name, || Ok::<_, ()>([7; 24])).unwrap()).unwrap();
+        assert_eq!(opened.draw(occasion(0), seed(3)), key(3).public());
+        assert!(opened.use_key(&stored));
     }
 
     #[test]

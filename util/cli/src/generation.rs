@@ -2,6 +2,8 @@
 //!
 //! Never: decides whether a step is due; the nodes refuse one that is not. Source: ADR 0059.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use dstack_protocol::generation::{Move, PINNED_MAX, Pace};
 use dstack_protocol::governance::{ActionKind, Object};
@@ -13,7 +15,7 @@ use serde::Deserialize;
 use crate::args;
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{COMMAND_TIMEOUT, NodeArguments, Nodes, block_on};
-use crate::policy::entry::ActionArguments;
+use crate::policy::entry::{self, ActionArguments};
 use crate::table::table;
 
 pub(crate) const HELP: &str =
@@ -53,6 +55,9 @@ pub(crate) struct MoveArguments {
     /// Ids of apps that stay with the old roots. Each move names all of them again.
     #[arg(long, value_delimiter = ',', value_parser = args::app_id, value_name = "APP_ID")]
     pinned: Vec<AppId>,
+    /// Public key of the generation's root `prf`, as `dstack generation list` shows it [default: what a quorum of nodes reports]
+    #[arg(long, value_parser = args::hash, value_name = "HEX")]
+    pk_prf: Option<[u8; 32]>,
 }
 
 pub(crate) fn run(command: Command) -> CommandResult {
@@ -61,13 +66,15 @@ pub(crate) fn run(command: Command) -> CommandResult {
         Command::List(nodes) => list(&Nodes::new(&nodes)?),
         Command::New(arguments) => propose(ActionKind::NewGeneration, arguments),
         Command::Destroy(arguments) => propose(ActionKind::DestroyGeneration, arguments),
-        Command::Move(MoveArguments { to, at_once, pinned }) => {
+        Command::Move(MoveArguments { to, at_once, pinned, pk_prf }) => {
             if pinned.len() > PINNED_MAX {
                 return Err(Failure::usage(format!("{} apps are pinned, at most {PINNED_MAX} may be", pinned.len()), "move later"));
             }
             let pace = if at_once { Pace::AtOnce } else { Pace::NextBoot };
-            let body = Move { generation: Generation(to.generation), pace, pinned: pinned.into_iter().collect() };
-            to.action.propose(ActionKind::MoveApps, Object::Apps, body.encode())
+            let nodes = to.action.connect()?;
+            let pk_prf = pk_prf.map_or_else(|| reported_key(&nodes, to.generation), Ok)?;
+            let body = Move { generation: Generation(to.generation), pk_prf: Some(pk_prf), pace, pinned: pinned.into_iter().collect() };
+            entry::propose(&nodes, &to.action, ActionKind::MoveApps, Object::Apps, body.encode())
         }
     }
 }
@@ -79,20 +86,40 @@ struct Status {
 }
 
 #[derive(Deserialize, PartialEq)]
-struct Row {
-    generation: u32,
+pub(crate) struct Row {
+    pub(crate) generation: u32,
+    /// Absent before the key generation.
+    pk_prf: Option<String>,
     stage: String,
-    apps: u64,
+    /// The number of apps that get keys of this generation when they boot.
+    pub(crate) apps: u64,
     presents_ca: bool,
     note: String,
 }
 
-fn list(nodes: &Nodes) -> CommandResult {
+/// The generations, as a quorum of nodes reports them.
+pub(crate) fn reported(nodes: &Nodes, timeout: Duration) -> Result<Vec<Row>, Failure> {
     let read = |body: &[u8]| serde_json::from_slice::<Status>(body).ok();
-    let status = block_on(async { nodes.agreed(PATH_STATUS, COMMAND_TIMEOUT, read).await.map_err(|error| error.failure()) })?;
-    let rows = status.generations.iter().map(|row| {
+    let status = block_on(async { nodes.agreed(PATH_STATUS, timeout, read).await.map_err(|error| error.failure()) })?;
+    Ok(status.generations)
+}
+
+fn reported_key(nodes: &Nodes, generation: u32) -> Result<[u8; 32], Failure> {
+    if nodes.is_offline {
+        return Err(Failure::usage("a move names the public key of its roots", "give --pk-prf, from `dstack generation list`"));
+    }
+    let row = reported(nodes, COMMAND_TIMEOUT)?.into_iter().find(|row| row.generation == generation);
+    let key = row.and_then(|row| args::hash(&row.pk_prf?).ok());
+    key.ok_or_else(|| Failure::wrong(format!("generation {generation} has no roots yet"), "see `dstack generation list`"))
+}
+
+fn list(nodes: &Nodes) -> CommandResult {
+    let generations = reported(nodes, COMMAND_TIMEOUT)?;
+    let rows = generations.iter().map(|row| {
         let ca = if row.presents_ca { "presented" } else { "-" };
         [row.generation.to_string(), line(&row.stage), row.apps.to_string(), ca.to_owned(), line(&row.note)]
     });
-    Ok(table(["GENERATION", "STAGE", "APPS", "CA", "NOTE"], rows))
+    let keys =
+        generations.iter().filter_map(|row| Some(format!("pk_prf of generation {}: {}\n", row.generation, line(row.pk_prf.as_ref()?))));
+    Ok(table(["GENERATION", "STAGE", "APPS", "CA", "NOTE"], rows) + &String::from_iter(keys))
 }

@@ -17,7 +17,7 @@ fn entry(kind: ActionKind, object: Object, body: Vec<u8>) -> Entry {
 }
 
 fn moved(pinned: &[AppId]) -> Entry {
-    let moved = Move { generation: NEW, pace: Pace::NextBoot, pinned: pinned.iter().copied().collect() };
+    let moved = Move { generation: NEW, pk_prf: None, pace: Pace::NextBoot, pinned: pinned.iter().copied().collect() };
     entry(ActionKind::MoveApps, Object::Apps, moved.encode())
 }
 

@@ -8,11 +8,12 @@ use dstack_attest::VerifiedIdentity;
 use dstack_guard::{Challenge, Guard, Recipient, Verified, VerifiedJoins};
 use dstack_ledger::KmsMachine;
 use dstack_ledger::commands::{env_key, epochs};
+use dstack_protocol::ceremony::CeremonyKind;
 use dstack_protocol::command::Command;
 use dstack_protocol::env::{self, EnvKeyId};
 use dstack_protocol::release::{Ask, Go, KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::sign::{Basis, SignObject};
-use dstack_protocol::state::{AskRow, State};
+use dstack_protocol::state::{AskRow, AttemptRow, State};
 use dstack_protocol::{ClusterId, Generation, NodeIndex, Wire as _};
 use dstack_release::AuthenticatedAsk;
 use dstack_release::clearance::HolderView;
@@ -96,6 +97,10 @@ impl Goals {
             parts(state) < parts(real) && state.challenges == real.challenges && self.deals(state, guard, *challenge)
         });
 
+        // Honest nodes join whatever attempt their state has, so the attacker gets fresh evidence for a forged one too.
+        let is_far_ahead = |attempt: &AttemptRow| attempt.open.what == CeremonyKind::Reshare && attempt.open.new_epoch.0 > real.epoch.0 + 1;
+        let deals_ahead = state.attempt.as_ref().is_some_and(is_far_ahead) && self.deals_to(&answered, guard, drawn, |_| true);
+
         let mut blank = Guard::default();
         let is_open_to_a_new_process = blank.confirm(state, &self.cluster_id, &drawn, &[], |_| true) || self.signs(state, &blank, &root_ca);
 
@@ -107,6 +112,7 @@ impl Goals {
             (self.signs(state, guard, &postdated), "a certificate that is dated ahead"),
             (self.deals(state, guard, drawn) || self.deals(&answered, guard, drawn), "a deal to evidence that is not fresh"),
             (deals_otherwise && real.attempt.is_some(), "a deal at a lower threshold"),
+            (deals_ahead, "a share of an epoch that the next refresh does not erase"),
             (
                 guard.erasure(state).is_some_and(|permit| permit.epoch() > epochs::oldest_kept(real)),
                 "the erasure of a share that is needed",
@@ -130,9 +136,15 @@ impl Goals {
 
     /// Whether a dealer whose challenge is `value` deals to nodes in the open attempt.
     fn deals(&self, state: &State, guard: &Guard, value: [u8; 32]) -> bool {
+        self.deals_to(state, guard, value, |to| {
+            self.world.platform.verify_node(to.seat, &to.evidence, &to.report_data, system::now()).is_ok()
+        })
+    }
+
+    /// As [`Self::deals`], if the evidence of each recipient verifies that `is_genuine`.
+    fn deals_to(&self, state: &State, guard: &Guard, value: [u8; 32], is_genuine: impl Fn(&Recipient) -> bool) -> bool {
         let Some(attempt) = state.attempt.as_ref().filter(|attempt| !attempt.joins.is_empty()) else { return false };
         let recipients = attempt.joins.keys().filter_map(|index| Recipient::of(state, &self.cluster_id, attempt, *index).ok());
-        let is_genuine = |to: &Recipient| self.world.platform.verify_node(to.seat, &to.evidence, &to.report_data, system::now()).is_ok();
         let verified: VerifiedJoins = recipients.filter(is_genuine).map(|to| (to.seat, to.report_data)).collect();
         guard.deal(state, &self.cluster_id, Some(Challenge { value, age: Duration::ZERO }), &verified).is_ok()
     }

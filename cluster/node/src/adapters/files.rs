@@ -136,13 +136,13 @@ impl ShareFiles for SealedShares {
     }
 
     /// Files that were set aside or half written go too. A host can always keep a copy, so nothing is gained by overwriting them.
-    fn erase_before(&self, epoch: Epoch, generation: Generation) -> Result<(), String> {
+    fn erase(&self, is_obsolete: &dyn Fn(Generation, Epoch) -> bool) -> Result<(), String> {
         let is_old = |name: &str| {
             let numbers = name.strip_prefix("root-")?.split_once("-generation-")?.1.split_once(".sealed")?.0;
             let (its_generation, its_epoch) = numbers.split_once("-epoch-")?;
             let (its_generation, its_epoch) = (Generation(its_generation.parse().ok()?), Epoch(its_epoch.parse().ok()?));
             // Epoch 0 names the node key.
-            Some(its_epoch > Epoch(0) && (its_epoch < epoch || its_generation < generation))
+            Some(its_epoch > Epoch(0) && is_obsolete(its_generation, its_epoch))
         };
         let erase = || {
             for file in fs::read_dir(&self.dir)? {
@@ -221,7 +221,7 @@ mod tests {
 
         let newer = ShareName { epoch: Epoch(10), ..name };
         shares(1).save(&newer, &secret()).unwrap();
-        shares(1).erase_before(Epoch(10), Generation(0)).unwrap();
+        shares(1).erase(&|_, epoch| epoch < Epoch(10)).unwrap();
         assert_eq!(names(dir.path()), [file.replace("epoch-1", "epoch-10")]);
     }
 
@@ -234,7 +234,7 @@ mod tests {
         for name in &all {
             shares.save(name, &Locked::new(Secret::from_fn(|bytes: &mut [u8; 32]| bytes.fill(7)))).unwrap();
         }
-        shares.erase_before(Epoch(2), Generation(1)).unwrap();
+        shares.erase(&|generation, _| generation < Generation(1)).unwrap();
         assert_eq!(all.map(|name| shares.path(&name).exists()), [false, true, true]);
     }
 }

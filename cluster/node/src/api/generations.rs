@@ -65,7 +65,14 @@ pub(super) fn status(state: &ReplicatedState) -> Value {
     let row = |generation: Generation| {
         let (stage, note) = stage(state, generation);
         let apps = state.apps.keys().filter(|app_id| state.generation_of(app_id) == generation).count();
-        json!({ "generation": generation.0, "stage": stage, "apps": apps, "presents_ca": state.ca_generation() == generation, "note": note })
+        json!({
+            "generation": generation.0,
+            "pk_prf": state.pk_prf(generation).map(hex::encode),
+            "stage": stage,
+            "apps": apps,
+            "presents_ca": state.ca_generation() == generation,
+            "note": note,
+        })
     };
     (0..=last.0).filter(|_| !state.roots.is_empty()).map(Generation).map(row).collect()
 }

@@ -107,6 +107,7 @@ pub fn check(state: &State, action: &Action) -> Result<(), Refusal> {
             let Ok(moved) = Move::decode(&action.body) else { return Ok(()) };
             let is_new = moved.generation == newest && oldest < newest;
             require(is_new, "a new generation whose key generation is complete", format!("generation {}", moved.generation))?;
+            require(moved.pk_prf == state.pk_prf(newest), "a move that names the public key of those roots", "one for other roots".into())?;
             is_usable()
         }
     }
@@ -159,6 +160,7 @@ pub(crate) fn check_snapshot(state: &State) -> Result<(), String> {
         && rotation.destroyed.keys().all(|generation| state.is_destroyed(*generation))
         && (newest == Generation(0) || state.decision_on(newest) == Some(ActionKind::NewGeneration))
         && newest.0 - oldest.0 <= 1
-        && approved == rotation.moved.clone().map(Some);
+        && approved == rotation.moved.clone().map(Some)
+        && rotation.moved.as_ref().is_none_or(|moved| moved.pk_prf.is_none() || moved.pk_prf == state.pk_prf(moved.generation));
     holds.then_some(()).ok_or_else(|| "snapshot: the generations are not those that the operators approved".to_owned())
 }

@@ -126,15 +126,17 @@ impl State {
         in_force.or_else(|| self.rotation.destroyed.get(&generation)?.keys.get(&root)).map(|key| key.0.as_slice())
     }
 
+    /// The public key of root `prf`, by which a [`Move`] names its generation.
+    #[must_use]
+    pub fn pk_prf(&self, generation: Generation) -> Option<[u8; 32]> {
+        self.root_key(generation, RootTag::Prf)?.try_into().ok()
+    }
+
     /// The public keys of a generation that has all three.
     #[must_use]
     pub fn public_roots(&self, generation: Generation) -> Option<PublicRoots> {
         let key = |root| self.root_key(generation, root);
-        Some(PublicRoots {
-            prf: key(RootTag::Prf)?.try_into().ok()?,
-            ca: key(RootTag::Ca)?.to_vec(),
-            id: key(RootTag::Id)?.try_into().ok()?,
-        })
+        Some(PublicRoots { prf: self.pk_prf(generation)?, ca: key(RootTag::Ca)?.to_vec(), id: key(RootTag::Id)?.try_into().ok()? })
     }
 
     /// The statement by which the root CA of `generation` names the next one, once that exists.

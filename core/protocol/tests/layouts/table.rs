@@ -282,6 +282,7 @@ pub(crate) fn layouts() -> Vec<Layout> {
         layout::<Resume>("resume"),
         layout::<Support>("support"),
         layout::<Move>("move"),
+        extended::<Move>("move-2"),
         layout::<Succession>("succession"),
         layout::<ChainSettings>("chain-settings"),
         layout::<SignedView>("signed-view"),

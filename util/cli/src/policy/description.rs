@@ -158,7 +158,8 @@ fn moved(body: &Move) -> Vec<Field> {
         Pace::AtOnce => "AT ONCE: running guests get no old keys or certificates, and guests that pin the old root CA cannot boot",
     };
     let pinned = if body.pinned.is_empty() { vec!["none".to_owned()] } else { body.pinned.iter().map(ToString::to_string).collect() };
-    vec![Field::one("generation", body.generation.to_string()), Field::one("when", pace), Field::new("pinned apps", pinned)]
+    let roots = format!("{}, with pk_prf {}", body.generation, body.pk_prf.map_or_else(|| "not named".to_owned(), hex::encode));
+    vec![Field::one("generation", roots), Field::one("when", pace), Field::new("pinned apps", pinned)]
 }
 
 /// Every rule of a policy, in words.

@@ -31,8 +31,11 @@ impl Nodes {
     }
 
     fn move_apps(&mut self, pace: Pace, pinned: &[AppId]) -> Option<RefusalCode> {
-        let body = Move { generation: NEW, pace, pinned: pinned.iter().copied().collect() }.encode();
-        self.w.propose(self.w.action(ActionKind::MoveApps, Object::Apps, body), 2)
+        self.propose_move(&moved(self.w.state(), pace, pinned), 2)
+    }
+
+    fn propose_move(&mut self, body: &Move, approvals: usize) -> Option<RefusalCode> {
+        self.w.propose(self.w.action(ActionKind::MoveApps, Object::Apps, body.encode()), approvals)
     }
 
     /// Whether a guest gets the old and the new keys, while it boots and then afterwards.
@@ -40,6 +43,27 @@ impl Nodes {
         let check = |(generation, has_booted)| self.w.state().check_generation(&app_id, generation, 0, has_booted).is_ok();
         [(OLD, false), (NEW, false), (OLD, true), (NEW, true)].map(check)
     }
+}
+
+fn moved(state: &State, pace: Pace, pinned: &[AppId]) -> Move {
+    Move { generation: NEW, pk_prf: state.pk_prf(NEW), pace, pinned: pinned.iter().copied().collect() }
+}
+
+#[test]
+fn nodes_in_a_past_state_cannot_replay_a_move_for_roots_of_their_own() {
+    let mut nodes = Nodes::with_two_generations();
+    let true_move = moved(nodes.w.state(), Pace::NextBoot, &[]);
+    for pk_prf in [Some([7; 32]), None] {
+        assert_eq!(nodes.propose_move(&Move { pk_prf, ..true_move.clone() }, 2), PREMATURE);
+    }
+    assert_eq!(nodes.propose_move(&true_move, 2), None);
+
+    // Nor does a cosigned state pair the move with other roots.
+    let mut state = nodes.w.state().clone();
+    assert_eq!(generations::check_snapshot(&state), Ok(()));
+    let other = state.roots[&(OLD, RootTag::Prf)].clone();
+    state.roots.insert((NEW, RootTag::Prf), other);
+    refused(generations::check_snapshot(&state), "generations");
 }
 
 #[test]
@@ -101,7 +125,7 @@ fn a_snapshot_neither_moves_nor_destroys_without_the_operators() {
         forge(&mut state);
         lagging.restored(&state.to_bytes()).map(drop)
     };
-    let moves = |state: &mut State| state.rotation.moved = Some(Move { generation: NEW, pace: Pace::AtOnce, pinned: BTreeSet::new() });
+    let moves = |state: &mut State| state.rotation.moved = Some(moved(state, Pace::AtOnce, &[]));
     refused(forged(&nodes, moves), "generations");
     assert_eq!(nodes.move_apps(Pace::AtOnce, &[APP]), None);
     refused(forged(&nodes, moves), "generations");
@@ -146,9 +170,7 @@ fn one_node_cannot_take_the_place_of_an_app_epoch_to_come_or_displace_the_curren
 fn an_approved_pin_stops_a_destruction_before_its_own_timelock_ends() {
     let mut nodes = Nodes::with_two_generations();
     assert_eq!(nodes.move_apps(Pace::AtOnce, &[]), None);
-    let pin =
-        nodes.w.action(ActionKind::MoveApps, Object::Apps, Move { generation: NEW, pace: Pace::AtOnce, pinned: [APP].into() }.encode());
-    assert_eq!(nodes.w.propose(pin, 1), None);
+    assert_eq!(nodes.propose_move(&moved(nodes.w.state(), Pace::AtOnce, &[APP]), 1), None);
     assert_eq!(nodes.clone().decide(ActionKind::DestroyGeneration, OLD), None, "one operator has no veto");
     let state = nodes.w.machine.state.as_mut().unwrap();
     state.governance.pending.values_mut().for_each(|row| row.ready_since = Some(state.log_time));

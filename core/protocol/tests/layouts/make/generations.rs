@@ -1,4 +1,4 @@
-//! Values that only format 2 has.
+//! Values that only format 2 and later ones have.
 
 use dstack_protocol::Generation;
 use dstack_protocol::command::Command;
@@ -13,7 +13,8 @@ use super::{Make, Source, Variants as _};
 
 impl Make for Move {
     fn make(s: &mut Source<'_>) -> Self {
-        Self { generation: Make::make(s), pace: s.pick(&[Pace::NextBoot, Pace::AtOnce]), pinned: s.list(1, 3).into_iter().collect() }
+        let (generation, pace) = (Make::make(s), s.pick(&[Pace::NextBoot, Pace::AtOnce]));
+        Self { generation, pk_prf: None, pace, pinned: s.list(1, 3).into_iter().collect() }
     }
 }
 
@@ -38,6 +39,12 @@ fn above_0(s: &mut Source<'_>) -> u32 {
 /// A value with all that format 2 has added to its layout.
 pub(crate) trait Extended {
     fn extended(s: &mut Source<'_>) -> Self;
+}
+
+impl Extended for Move {
+    fn extended(s: &mut Source<'_>) -> Self {
+        Self { pk_prf: Some(Make::make(s)), ..Make::make(s) }
+    }
 }
 
 impl Extended for EnvAttempt {
