@@ -29,7 +29,7 @@ impl Format {
     /// The format of a new or recovered cluster, and the oldest in which this build takes part. Older states are read only from backups.
     pub const FOUNDING: Self = Self::SIGNED_VERSIONS;
     /// The newest format that this build knows.
-    pub const NEWEST: Self = Self::SIGNED_VERSIONS;
+    pub const NEWEST: Self = Self::OLD_SHARES;
 }
 
 impl fmt::Display for Format {
