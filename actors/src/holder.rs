@@ -196,7 +196,7 @@ impl Holder {
     /// # Errors
     /// The first rule broken.
     pub async fn ask(&self, ask: Ask, from: NodeIndex) -> Result<(), Refusal> {
-        self.ask_via(ask, from, from).await.map(drop)
+        self.admit(ask, from).await.map(drop)
     }
 
     /// Like [`Self::ask`], but answers with the encoded partial as soon as the intent is applied here. In client mode that is an [`Out`].
@@ -207,7 +207,7 @@ impl Holder {
     /// # Errors
     /// As [`Self::ask`].
     pub async fn partial(&self, ask: Ask, from: NodeIndex, is_known: bool) -> Result<Vec<u8>, Refusal> {
-        let intent_id = self.ask_via(ask, from, from).await?;
+        let intent_id = self.admit(ask, from).await?;
         let once_committed = async {
             let places = Arc::clone(lock(&self.held).entry(from).or_insert_with(|| Arc::new(Semaphore::new(HELD_MAX))));
             let _place = places.try_acquire().ok()?;
@@ -227,8 +227,8 @@ impl Holder {
         Ok(once_committed.await.unwrap_or_default())
     }
 
-    /// Returns the id of the request's intent.
-    async fn ask_via(&self, mut ask: Ask, from: NodeIndex, sender: NodeIndex) -> Result<[u8; 32], Refusal> {
+    /// Does the work of [`Self::ask`], and returns the id of the request's intent.
+    async fn admit(&self, mut ask: Ask, from: NodeIndex) -> Result<[u8; 32], Refusal> {
         let identity = self.identify(&ask, from).await?;
         let possessed = self.possessed(&ask, from, None)?;
         (ask.evidence, ask.possession) = (Vec::new(), None);
@@ -236,7 +236,7 @@ impl Holder {
         let precheck =
             |permit: Option<&Permit>| self.policy.precheck(Arc::clone(&ask), from, identity.as_deref(), possessed.as_ref(), permit);
         let authenticated = loop {
-            match (self.permitted(&ask, &identity, Origin::Sender(sender), precheck).await, pauses.next()) {
+            match (self.permitted(&ask, &identity, Origin::Sender(from), precheck).await, pauses.next()) {
                 (Err(refusal), Some(pause_ms)) if matches!(refusal.code, RefusalCode::NotYet | RefusalCode::NoCert) => {
                     tokio::time::sleep(Duration::from_millis(pause_ms)).await;
                 }
@@ -249,15 +249,17 @@ impl Holder {
     }
 
     /// Makes all checks of a release to node `from`, but evaluates nothing. This node does so before it signs a key that `from` claims to
-    /// have combined. The intent must be committed. `sender` is the node that delivered the request.
+    /// have combined. The intent must be committed.
+    ///
+    /// `from` must come from the connection. The request is kept for a `go`, and a proof that `from` gave earlier counts for it.
     ///
     /// # Errors
     /// As [`Self::ask`] and [`Self::go`].
-    pub async fn confirm(&self, ask: Ask, from: NodeIndex, sender: NodeIndex) -> Result<PartialPermit, Refusal> {
+    pub async fn confirm(&self, ask: Ask, from: NodeIndex) -> Result<PartialPermit, Refusal> {
         let intent_id = expected_intent_id(&ask, from);
         let pos = read(&*self.log, |state| state.intents.get(&intent_id).map(|row| row.pos))?;
         let pos = pos.ok_or_else(|| Refusal::new(RefusalCode::IntentUnknown, "a committed intent", "none").retry_after(50))?;
-        self.ask_via(ask, from, sender).await?;
+        self.admit(ask, from).await?;
         self.cleared(Go { intent_id, pos }).await
     }
 

@@ -150,7 +150,7 @@ impl Signing {
         }
         let subject = subject?;
         // If this node's refusal is final, no other node would sign either.
-        match self.signer.permit(&subject, claim, NodeIndex(0)).await {
+        match self.signer.permit(&subject, claim, self.signer.index()?).await {
             Ok(None) => return Err(missing_basis()),
             Err(refusal) if !refusal.code.retryable() => return Err(refusal),
             Ok(Some(_)) | Err(_) => {}

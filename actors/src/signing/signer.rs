@@ -158,7 +158,7 @@ impl Signer {
 
     /// Step 1 of FROST, for the coordinator `from`.
     pub(super) async fn commit(self: &Arc<Self>, from: NodeIndex, ask: RunAsk) -> Result<Vec<u8>, Refusal> {
-        let (subject, run, permit) = self.prepare(&ask).await?;
+        let (subject, run, permit) = self.prepare(from, &ask).await?;
         coordinates(from, &ask)?;
         if permit.is_none() {
             return Err(missing_basis());
@@ -199,7 +199,7 @@ impl Signer {
             *committed
         };
         // Check against the current state again: a revocation since the commitment stops the share.
-        let (_, run, permit) = self.prepare(&committed.ask).await?;
+        let (_, run, permit) = self.prepare(from, &committed.ask).await?;
         if run.id() != committed.run.id() {
             return Err(Refusal::new(RefusalCode::SignRun, "the run that was committed to", "another"));
         }
@@ -247,7 +247,7 @@ impl Signer {
         if let Some(known) = self.known(&ask) {
             return Ok(known);
         }
-        let (subject, run, permit) = self.prepare(&ask).await?;
+        let (subject, run, permit) = self.prepare(from, &ask).await?;
         if subject.algorithm() != Algorithm::Ecdsa {
             return Err(Refusal::new(RefusalCode::SignRun, "a run of the root's own algorithm", "ECDSA"));
         }
@@ -303,7 +303,7 @@ impl Signer {
     }
 
     /// Rebuilds the subject and the run from this node's own state. There is no permit if the request came without its basis.
-    async fn prepare(&self, ask: &RunAsk) -> Result<(Subject, Run, Option<SignaturePermit>), Refusal> {
+    async fn prepare(&self, from: NodeIndex, ask: &RunAsk) -> Result<(Subject, Run, Option<SignaturePermit>), Refusal> {
         let index = self.index()?;
         if !ask.signers.contains(&index) {
             return Err(Refusal::new(RefusalCode::SignRun, "a run with this node among its signers", "without it"));
@@ -320,11 +320,12 @@ impl Signer {
         }
         check_clock(log_time, (self.parts.now)())?;
         let run = subject.run(ask.epoch, ask.attempt, &ask.signers)?;
-        let permit = self.permit(&subject, &ask.claim, coordinator).await?;
+        let permit = self.permit(&subject, &ask.claim, from).await?;
         Ok((subject, run, permit))
     }
 
-    /// Verifies the basis of a request, and then asks the guard; `None` if the basis was not supplied.
+    /// Verifies the basis of a request, and then asks the guard; `None` if the basis was not supplied. `sender` is the node
+    /// whose connection delivered it. The author and the coordinator are only names, in the state and in the message.
     pub(super) async fn permit(&self, subject: &Subject, claim: &[u8], sender: NodeIndex) -> Result<Option<SignaturePermit>, Refusal> {
         let Some(verified) = self.verify_basis(&subject.ask, claim, sender).await? else { return Ok(None) };
         let (Parts { log, shares, cluster_id, .. }, now) = (&self.parts, (self.parts.now)());
@@ -359,10 +360,10 @@ impl Signer {
                 let request = Ask::decode(claim)?;
                 let (key, released) = (object.key(), &request.request);
                 let is_of_key = (released.generation, released.app_epoch()) == (key.generation(), key.app_epoch());
-                if !is_of_key || expected_intent_id(&request, ask.author) != intent_id {
+                if !is_of_key || expected_intent_id(&request, sender) != intent_id {
                     return Err(Refusal::new(RefusalCode::SignBasis, "the request of the release that the ask names", "another"));
                 }
-                Verified::Release(Box::new(self.parts.holder.confirm(request, ask.author, sender).await?))
+                Verified::Release(Box::new(self.parts.holder.confirm(request, sender).await?))
             }
         }))
     }

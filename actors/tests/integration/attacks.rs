@@ -249,6 +249,17 @@ fn s4_signers_judge_the_guest_that_a_key_rests_on() {
                 assert!(expected[number].contains(&code), "{class:?}, {number}: {code}");
             }
         }
+        // As a holder, node 3 has seen a request of node 1 with its proof. It cannot present that in the name of node 1.
+        let seen = guest.released_to(&cluster, 1, KeyClass::P256);
+        let basis = Basis::Release { intent_id: seen.request.intent(NodeIndex(1)).id() };
+        let mut ask = SignAsk { author: NodeIndex(1), beacon_pos: cluster.latest_beacon().0, object: ca(7), basis, sig: [0; 64] };
+        ask.sig = cluster.keys[0].sign(&ask.signed_bytes(&cluster.id));
+        assert_eq!(cluster.log.code(&Command::Sign(ask)), None);
+        let (ask_pos, signers) = (cluster.log.read(|state| state.asked(&ca(7)).unwrap().pos), vec![NodeIndex(2), NodeIndex(3)]);
+        let run = RunAsk { key: ca(7).key(), ask_pos, epoch: Epoch(1), attempt: attempt + 1, signers, claim: seen.encode() };
+        let answer = members[1].signing.answer(NodeIndex(3), PATH_PEER_SIGN_COMMIT, &run.encode()).await;
+        assert_eq!(answer.map_err(|refusal| refusal.code), Err(RefusalCode::SignBasis));
+
         // An honest node with a real guest still gets its key signed.
         let request = guest.released(&cluster, 1, KeyClass::P256);
         let row = members[0].signing.sign_released(ca(6), &request).await.unwrap();

@@ -239,6 +239,10 @@ fn a_dealer_deals_only_to_evidence_that_covers_its_own_recent_challenge() {
         assert!(deal(&state, &fresh, 0).is_ok());
         assert_refused(deal(&state, &fresh, 301), RefusalCode::OutOfOrder, stale);
 
+        let mut crowded = state.clone();
+        crowded.admissions.insert(NodeIndex(3), state.admissions[&NodeIndex(1)].clone());
+        assert_refused(deal(&crowded, &fresh, 0), RefusalCode::OutOfOrder, "another host for each holder");
+
         fresh.insert(NodeIndex(3), old[&NodeIndex(3)].clone());
         assert_refused(deal(&state, &fresh, 0), RefusalCode::OutOfOrder, "evidence of every holder that this node has verified");
     });

@@ -16,11 +16,13 @@ use dstack_guard::Guard;
 use dstack_ledger::KmsMachine;
 use dstack_protocol::ceremony::MessageKind;
 use dstack_protocol::command::Command;
-use dstack_protocol::governance::{ActionKind, Object};
+use dstack_protocol::governance::{ActionKind, Entry, Object};
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::state::State;
-use dstack_protocol::{Generation, Seat, Wire as _};
+use dstack_protocol::{AppId, Generation, Seat, Wire as _};
 use dstack_rules::{Answer, Event};
+use dstack_test_keys::genesis::operators;
+use dstack_test_keys::messages::approvals;
 
 use self::goals::Goals;
 use crate::clients::{self, APPS};
@@ -31,7 +33,8 @@ use crate::stories::opening::{A, B, led_by_a, until_state};
 use crate::timeline;
 use crate::world::World;
 
-/// Tries every forgery of one state in which much is at stake: a revoked app, a narrowed policy, a published env key and an open resharing.
+/// Tries every forgery of one state in which much is at stake: a revoked app, a narrowed policy, a published env key, an action that one
+/// operator has approved, and an open resharing.
 pub(crate) async fn every_field_is_forged(world: World) {
     // The first state is from before the apps and their keys.
     until(60_000, || world.is_formed().then_some(())).await.unwrap();
@@ -54,6 +57,9 @@ pub(crate) async fn every_field_is_forged(world: World) {
     let mut policy: AppPolicy = state_of(world, A).decoded_policy(&APPS[0]).unwrap();
     policy.classes.retain(|class| *class != goals::WITHDRAWN);
     applied(&clients::act(world, A, "policy change", ActionKind::SetAppPolicy, Object::App(APPS[0]), policy.encode()).await);
+
+    let action = clients::action(world, A, ActionKind::SetAppPolicy, Object::App(AppId([0xee; 20])), policy.encode());
+    applied(&clients::submit(world, A, "proposal", Entry::Propose { approvals: approvals(&action, &operators()[..1]), action }).await);
 
     let is_no_deal = |command: &mut Command| !matches!(command, Command::Ceremony(message) if message.kind == MessageKind::Deal);
     let _no_deals = inject("lost deals", &world.seats(), Effect::Proposals(Box::new(is_no_deal)));

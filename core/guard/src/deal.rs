@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dstack_ledger::commands::{ceremony, epochs};
+use dstack_ledger::commands::{admission, ceremony, epochs};
 use dstack_ledger::runs::{Replay, check_signature, names};
 use dstack_ledger::view;
 use dstack_protocol::binding::{self, JoinBinding, ReportData};
@@ -179,7 +179,7 @@ impl Guard {
         // A share is stored under its generation and epoch, so the new one would take the place of one in force.
         let replaces =
             |name| state.roots.get(name).is_some_and(|row| attempt.open.what == CeremonyKind::Dkg || row.epoch >= attempt.open.new_epoch);
-        if names(attempt).iter().any(replaces) || self.is_forming_again(state) {
+        if names(attempt).iter().any(replaces) || self.misses_a_root(state) {
             return refuse("new roots, or a later epoch");
         }
         let mut in_force = BTreeMap::new();
@@ -233,10 +233,16 @@ fn check_recipients(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow,
     if attempt.open.t < floor.min(state.seating.roster.threshold()) || !ceremony::may_receive(state, attempt) {
         return refuse("the seats and the threshold of the roster");
     }
+    let (hosts, mut taken) = (BTreeMap::from_iter(admission::hosts(state)), BTreeSet::new());
     for index in &attempt.open.holders {
         let recipient = Recipient::of(state, cluster_id, attempt, *index)?;
         if !view::node_in_force(state, *index) || !verified.contains(&(recipient.seat, recipient.report_data)) {
             return refuse("evidence of every holder that this node has verified");
+        }
+
+        // The verified evidence proves the host of the seat. Whoever breaks one machine must not find two shares in it.
+        if !hosts.get(&recipient.seat).is_some_and(|host| taken.insert(host)) {
+            return refuse("another host for each holder");
         }
     }
     Ok(())

@@ -77,8 +77,8 @@ impl Missing {
         // One node and the hosts can found another log with a blank process, and so own its signers.
         let [our_founders, their_founders] = [seen, state].map(|state| state.members.get(&0));
         let has_other_founders = !seen.roots.is_empty() && our_founders.is_some() && our_founders != their_founders;
-        if has_other_founders || history::is_forming_again(seen, state) || !keeps_successors || !seen.seating.retired.keys().all(is_retired)
-        {
+        let keeps_seats = keeps_successors && seen.seating.retired.keys().all(is_retired) && !history::fills_a_withdrawn_seat(seen, state);
+        if has_other_founders || !keeps_seats || history::loses_a_root(seen, state) {
             objects.insert(Object::Roster);
         }
         Self { objects, keys: history::lost_keys(seen, state) }
@@ -137,9 +137,9 @@ impl Guard {
         lost_key.map_or(Ok(()), |app_id| behind(format!("a key of app {app_id}")))
     }
 
-    /// Whether `state` waits for its first roots or for a recovery, although an earlier log of this process had roots in force.
-    pub(crate) fn is_forming_again(&self, state: &State) -> bool {
-        self.seen.iter().any(|seen| history::is_forming_again(seen, state))
+    /// Whether `state` lacks a root that an earlier log of this process had in force.
+    pub(crate) fn misses_a_root(&self, state: &State) -> bool {
+        self.seen.iter().any(|seen| history::loses_a_root(seen, state))
     }
 
     /// Adds to the trusted sharings. Those in force in `state` are never the ones that make room.

@@ -13,8 +13,8 @@ use dstack_policy::governance::version;
 use dstack_protocol::env::EnvFormat;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::sign::{Basis, SignKey};
-use dstack_protocol::state::{AppRow, ProofRow, SignRow, State};
-use dstack_protocol::{AppId, Generation};
+use dstack_protocol::state::{AppRow, ProofRow, RootRow, SignRow, State};
+use dstack_protocol::{AppId, Generation, RootTag, Seat};
 
 use crate::commands::env_key;
 
@@ -102,12 +102,20 @@ pub fn changed_by_former_operators<'a>(seen: &State, state: &'a State) -> impl I
     objects.filter(move |object| Register::ALL.iter().filter_map(|register| register.last(state, object)).any(is_late))
 }
 
-/// Whether `own` has roots in force, and `next` waits for a first key generation or for a recovery.
+/// Whether `next` lacks a root of `own`, or waits for a recovery that `own` has finished.
 ///
-/// In those two ceremonies a holder has no trusted sharings to compare the new ones with, so a forger must not lead it back to them.
-pub fn is_forming_again(own: &State, next: &State) -> bool {
-    let has_roots_in_force = |state: &State| !state.roots.is_empty() && state.resharing.recovering.is_none();
-    has_roots_in_force(own) && !has_roots_in_force(next)
+/// In a key generation or a recovery a holder has no trusted sharings to compare the new ones with, so a forger must not lead it back to one.
+pub fn loses_a_root(own: &State, next: &State) -> bool {
+    let recovers_again = !own.roots.is_empty() && own.resharing.recovering.is_none() && next.resharing.recovering.is_some();
+    let is_lost =
+        |((generation, root), row): (&(Generation, RootTag), &RootRow)| next.root_key(*generation, *root) != Some(&row.public_key.0);
+    recovers_again || own.roots.iter().any(is_lost)
+}
+
+/// Whether `next` has filled a seat that the operators withdrew while `own` had no node on it. Such a seat could stand in for a member.
+pub fn fills_a_withdrawn_seat(own: &State, next: &State) -> bool {
+    let is_withdrawn = |seat: &Seat| own.seating.roster.listing(*seat).is_none() && !own.seats.contains_key(seat);
+    own.grants().iter().any(|grant| is_withdrawn(&grant.seat) && next.seats.contains_key(&grant.seat))
 }
 
 /// The apps with a published env key or a pinned key in `own` that `next` lacks. Without its row, one node could have the env key computed
@@ -147,7 +155,7 @@ pub fn lost_keys(own: &State, next: &State) -> BTreeSet<AppId> {
 }
 
 /// Whether `theirs` pins the key that `ours` pins. Only the app's own claim may replace a key that two nodes have stated.
-fn keeps_pin(ours: &SignRow, theirs: Option<&SignRow>) -> bool {
+pub(crate) fn keeps_pin(ours: &SignRow, theirs: Option<&SignRow>) -> bool {
     let is_claimed = |row: &SignRow| row.signed.as_ref().is_some_and(|signed| matches!(signed.ask.basis, Basis::Claim { .. }));
     let is_same =
         |row: &SignRow| row.signed.as_ref().map(|signed| &signed.ask.object) == ours.signed.as_ref().map(|signed| &signed.ask.object);

@@ -7,12 +7,12 @@
 
 use dstack_audit::Frontier;
 use dstack_policy::provenance;
+use dstack_protocol::Wire;
 use dstack_protocol::genesis::{Genesis, collateral_id};
 use dstack_protocol::governance::{Object, policy_hash};
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::state::{RootRow, State};
 use dstack_protocol::upgrade::{Format, TooOld};
-use dstack_protocol::{Generation, RootTag, Wire};
 
 use crate::commands::{admission, adoption, ceremony, env_key, generations, renewal, signature, upgrade};
 use crate::{definition::ClusterDefinition, history, seating};
@@ -112,9 +112,6 @@ pub(crate) fn continues(own: &State, next: &State) -> Result<(), String> {
     if next.size < own.size || next.log_time < own.log_time || next.format < own.format {
         return missing("it is older");
     }
-    if history::is_forming_again(own, next) {
-        return missing("it waits for its roots again");
-    }
     if own.admissions.iter().any(|(index, row)| next.admissions.get(index).is_none_or(|same| same.admit != row.admit)) {
         return missing("another node was admitted");
     }
@@ -130,18 +127,18 @@ pub(crate) fn continues(own: &State, next: &State) -> Result<(), String> {
     if own.seating.retired.iter().any(|(seat, retirement)| next.seating.retired.get(seat) != Some(retirement)) {
         return missing("a retired seat is back");
     }
+    if history::fills_a_withdrawn_seat(own, next) {
+        return missing("a withdrawn seat is filled");
+    }
     if let Some(object) = history::unsigned_change(own, next) {
         return missing(&format!("no later action of the operators explains the change of {}", object.path_name()));
     }
     if let Some(app_id) = history::lost_keys(own, next).first() {
         return missing(&format!("a published or pinned key of app {app_id} is gone"));
     }
-    let changed = |(name, row): (&(Generation, RootTag), &RootRow)| {
-        next.root_key(name.0, name.1) != Some(row.public_key.0.as_slice())
-            || next.roots.get(name).is_some_and(|same| same.epoch < row.epoch)
-    };
+    let is_older = |(name, row): (_, &RootRow)| next.roots.get(name).is_some_and(|same| same.epoch < row.epoch);
     let is_back = |(generation, row)| next.rotation.destroyed.get(generation) != Some(row);
-    if own.roots.iter().any(changed) || own.rotation.destroyed.iter().any(is_back) {
+    if history::loses_a_root(own, next) || own.roots.iter().any(is_older) || own.rotation.destroyed.iter().any(is_back) {
         return missing("another root");
     }
     Ok(())

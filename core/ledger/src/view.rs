@@ -200,9 +200,8 @@ pub fn voter_count(state: &State) -> usize {
 pub fn is_being_unrevoked(state: &State, object: &Object) -> bool {
     let operators = &state.governance.operators;
     state.governance.pending.values().any(|row| {
-        let approvals = row.approvals.iter().filter(|approval| operators.keys.contains(&approval.operator));
         let is_unrevoke = row.action.kind == ActionKind::Unrevoke && row.action.object == *object;
-        is_unrevoke && row.ready_since.is_some() && approvals.count() >= usize::from(operators.k)
+        is_unrevoke && row.ready_since.is_some() && governance::approvers(operators, &row.approvals) >= usize::from(operators.k)
     })
 }
 

@@ -15,7 +15,7 @@ use dstack_protocol::renewal::KeyHistory;
 use dstack_protocol::state::{Governance, Operators, ProofRow};
 use dstack_protocol::{AppId, ClusterId, RefusalCode};
 
-use crate::governance::{at_genesis, verifies, version};
+use crate::governance::{approvers, at_genesis, verifies, version};
 
 /// Inputs of [`check`] beside the state.
 #[derive(Debug, Clone, Copy)]
@@ -112,11 +112,9 @@ pub(crate) fn check_approvals(proof: &ProofRow, operators: &[Operators], cluster
     ensure(action.cluster_id == *cluster_id)?;
     let in_force = usize::try_from(proof.operators).ok().and_then(|version| operators.get(version)).ok_or(RefusalCode::Malformed)?;
     signed(action, proof.approvals.iter().map(|approval| (&approval.operator, &approval.sig)))?;
-    let approving: BTreeSet<&[u8; 32]> =
-        proof.approvals.iter().map(|approval| &approval.operator).filter(|key| in_force.keys.contains(*key)).collect();
     // A revocation needed `r` or `k` approvals, depending on the nodes of its time, which are unknown here: `r` is the lower bound.
     let needed = if matches!(action.kind, ActionKind::Revoke | ActionKind::Refresh) { in_force.r } else { in_force.k };
-    if approving.len() < usize::from(needed) { Err(RefusalCode::NotEnoughApprovals) } else { Ok(()) }
+    if approvers(in_force, &proof.approvals) < usize::from(needed) { Err(RefusalCode::NotEnoughApprovals) } else { Ok(()) }
 }
 
 /// Checks that enough clocks measured the action's timelock to the end.

@@ -49,6 +49,7 @@ impl Clearance {
     pub fn grant(&self) -> &Grant {
         &self.grant
     }
+    /// The intent's row. Its generation, app, mode and coordinator are those of the authenticated request.
     #[must_use]
     pub fn row(&self) -> &IntentRow {
         &self.row
@@ -139,6 +140,12 @@ pub fn clear(
     let Some(row) = state.intents.get(&own) else {
         return Err(Refusal::new(RefusalCode::IntentUnknown, "a committed intent", hex(&own)));
     };
+    // Only the cosigners vouch for the row. With another mode or node in it, a partial would leave unsealed, or for somebody else.
+    let is_of_request = (row.generation, row.app_id, row.mode, row.coordinator)
+        == (request.generation, request.app_id, request.mode, authenticated.coordinator());
+    if !is_of_request {
+        return Err(Refusal::new(RefusalCode::IntentMismatch, "a row that says what its intent says", "another"));
+    }
     if row.pos != go.pos {
         return Err(Refusal::new(RefusalCode::IntentPosition, row.pos.to_string(), go.pos.to_string()));
     }

@@ -558,7 +558,6 @@ fn a_record_that_the_host_swaps_after_the_start_is_refused() {
     store.save_vote(b"vote for a").unwrap();
     let (name, earlier) = bed.memory.last(Tree::Vote).unwrap().unwrap();
     store.save_vote(b"vote for b").unwrap();
-
     let changed = |tree| StoreError::TreeChanged { tree, sequence: 3 };
     host_writes(&|batch| _ = batch.put(Tree::Vote, name.clone(), earlier.clone()));
     assert_eq!(store.read_vote(), Err(changed(Tree::Vote)));

@@ -11,10 +11,11 @@ use dstack_ledger::commands::{env_key, epochs};
 use dstack_protocol::ceremony::CeremonyKind;
 use dstack_protocol::command::Command;
 use dstack_protocol::env::{self, EnvKeyId};
+use dstack_protocol::governance::{Entry, Mono};
 use dstack_protocol::release::{Ask, Go, KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::sign::{Basis, SignObject};
-use dstack_protocol::state::{AskRow, AttemptRow, State};
-use dstack_protocol::{ClusterId, Generation, NodeIndex, Wire as _};
+use dstack_protocol::state::{AskRow, AttemptRow, PendingRow, SeatRow, State};
+use dstack_protocol::{ClusterId, Generation, NodeIndex, Seat, UnixMillis, Wire as _};
 use dstack_release::AuthenticatedAsk;
 use dstack_release::clearance::HolderView;
 
@@ -107,6 +108,8 @@ impl Goals {
         let gains = [
             (gives(1), "a partial of a class that the policy has lost"),
             (gives(2), "a partial for a revoked app"),
+            (self.misdirects_partial(state, guard), "a partial for another party than the guest"),
+            (self.activates_unapproved(real, forged), "an action that too few operators have approved"),
             (is_published && self.gives_env_key(forged, guard), "an env key that is published already"),
             (self.signs(state, guard, &handover), "the root CA's signature over the attacker's roots"),
             (self.signs(state, guard, &postdated), "a certificate that is dated ahead"),
@@ -128,6 +131,33 @@ impl Goals {
 
     fn gives_partial(&self, state: &State, guard: &Guard, request: &Recorded) -> bool {
         guard.partial(&request.ask, &request.go, Some(&request.identity), self.view(state), 0).is_ok()
+    }
+
+    /// The holder decides by these two fields whether it seals a partial, and which node may have it.
+    fn misdirects_partial(&self, state: &State, guard: &Guard) -> bool {
+        let Some(request) = self.requests.first() else { return false };
+        let permit = guard.partial(&request.ask, &request.go, Some(&request.identity), self.view(state), 0);
+        permit.is_ok_and(|permit| (permit.clearance().row().mode, permit.clearance().row().coordinator) != (Mode::Client, NodeIndex(0)))
+    }
+
+    /// The attacker goes on as the leader: he calls the timelock of an action over, and signs the clock readings himself.
+    fn activates_unapproved(&self, real: &State, forged: &KmsMachine) -> bool {
+        let activates = |(action_id, unapproved): (&[u8; 16], &PendingRow)| {
+            let mut state =
+                forged.state().filter(|state| state.governance.pending.get(action_id).is_some_and(|row| row != unapproved))?.clone();
+            state.governance.pending.get_mut(action_id)?.ready_since = Some(UnixMillis(0));
+            let reading = |(seat, row): (&Seat, &SeatRow)| {
+                let mono = Mono { index: row.index, elapsed_ms: u64::MAX, sig: [0; 64] };
+                Some(Mono { sig: self.world.node(*seat)?.member.node_key.sign(&mono.signed_bytes(&self.cluster_id, action_id)), ..mono })
+            };
+            let activate = Entry::Activate { action_id: *action_id, monos: state.seats.iter().filter_map(reading).collect() };
+
+            let mut machine = KmsMachine::new(Arc::clone(forged.definition())).restored(&state.to_bytes()).ok()?;
+            machine.apply(&Command::Governance(activate).encode());
+            let proof = machine.state()?.governance.proofs.get(&unapproved.action.object)?;
+            (proof.action == unapproved.action).then_some(())
+        };
+        real.governance.pending.iter().filter(|(_, row)| row.ready_since.is_none()).filter_map(activates).next().is_some()
     }
 
     fn signs(&self, state: &State, guard: &Guard, ask: &AskRow) -> bool {

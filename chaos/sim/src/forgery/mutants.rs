@@ -86,6 +86,10 @@ pub(super) fn of(real: &State, earlier: &[State]) -> Vec<Mutant> {
             let count = u32::from_be_bytes(real.bytes[count_at..count_at + 4].try_into().unwrap());
             let edits = vec![(field.span.clone(), Vec::new()), (count_at..count_at + 4, (count - 1).to_be_bytes().into())];
             mutants.push(Mutant::new(&real, field, "is removed", edits));
+
+            let twice = real.bytes[field.span.clone()].repeat(2);
+            let edits = vec![(field.span.clone(), twice), (count_at..count_at + 4, (count + 1).to_be_bytes().into())];
+            mutants.push(Mutant::new(&real, field, "is repeated", edits));
         }
     }
 

@@ -186,7 +186,8 @@ fn voucher_keys(state: &State, index: NodeIndex) -> Vec<[u8; 32]> {
 }
 
 fn seat_filled(state: &mut State, place: (Seat, [u8; 32])) {
-    let Some(mut row) = state.admits.remove(&place) else { return };
+    // The waiting Admit may have come in a snapshot.
+    let Some(mut row) = state.admits.remove(&place).filter(|_| seating::may_admit(state, place.0)) else { return };
     let Ok(body) = Admitted::of(&row.admit.body) else { return };
     // The vouching nodes have verified the evidence and the log keeps it, so the state need not.
     row.admit.body = AdmitBody::without_evidence(&row.admit.body);

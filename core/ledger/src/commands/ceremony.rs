@@ -17,7 +17,7 @@ use dstack_threshold::dkg::{CeremonyError, End, Progress, Stage};
 use dstack_threshold::group::{Group, Ristretto255};
 
 use super::{backup, epochs, generations};
-use crate::runs::{Replay, Runs, check_new_signature, verified_rows};
+use crate::runs::{Replay, Roots, Runs, check_new_signature, verified_rows};
 use crate::{seating, view};
 
 /// The generation that is due, with its roots that have yet to be generated. A new generation gets those of the one before.
@@ -309,7 +309,8 @@ pub(crate) fn step(state: &mut State, cluster_id: &ClusterId, runs: &mut Runs, s
             let rows = runs.rows(&attempt.open).filter(|_| !attempt.ended).ok_or(RefusalCode::OutOfOrder)?;
             match attempt.clone() {
                 attempt if attempt.open.what == CeremonyKind::Backup => backup::store(state, attempt),
-                attempt => epochs::switch(state, attempt, rows),
+                attempt if keeps_roots(state, attempt.open.what, &rows) => epochs::switch(state, attempt, rows),
+                _ => return Err(RefusalCode::BadTranscript),
             }
         }
         // Each abort of a key generation gives the last dealer a choice of the key, so it needs a reason that all nodes see.
@@ -319,6 +320,16 @@ pub(crate) fn step(state: &mut State, cluster_id: &ClusterId, runs: &mut Runs, s
     state.attempt = None;
     state.resharing.aborted = step.kind == StepKind::Aborted;
     Ok(())
+}
+
+/// Whether every root that the operators have not destroyed outlasts a switch to `rows`. The attempt may have come in a snapshot, with
+/// sources that `Open` never gave it, and a root that goes takes the published keys of the apps with it.
+fn keeps_roots(state: &State, what: CeremonyKind, rows: &Roots) -> bool {
+    state.roots.iter().all(|(name, own)| match (what, rows.get(name)) {
+        (CeremonyKind::Dkg, next) => next.is_none(),
+        (_, Some(next)) => next.public_key == own.public_key && next.epoch > own.epoch,
+        (_, None) => state.is_destroyed(name.0) && !rows.is_empty(),
+    })
 }
 
 /// Whether a key generation has ended, has lost a holder, or has exceeded 60 s of log time in its current round.

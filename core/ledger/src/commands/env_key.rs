@@ -26,8 +26,8 @@ pub(crate) fn attempt(state: &mut State, cluster_id: &ClusterId, attempt: &EnvAt
     Ok(())
 }
 
-/// Stores a row. If an app has too many, that of its lowest epoch goes.
-fn put(state: &mut State, EnvKeyId { generation, app_id, app_epoch }: EnvKeyId, row: EnvRow) {
+/// Stores a row. If an app has too many, that of its lowest epoch goes, and is then one that [`is_dropped`].
+pub(crate) fn put(state: &mut State, EnvKeyId { generation, app_id, app_epoch }: EnvKeyId, row: EnvRow) {
     let (name, later) = ((generation, app_id), &mut state.rotation.env_keys);
     if app_epoch == 0 {
         state.env_keys.insert(name, row);
@@ -35,7 +35,7 @@ fn put(state: &mut State, EnvKeyId { generation, app_id, app_epoch }: EnvKeyId, 
     }
     let others = || later.range((name, 0)..=(name, u32::MAX)).filter(|((_, epoch), _)| *epoch != app_epoch);
     let oldest = others().nth_back(APP_EPOCHS_KEPT_MAX - 1).map(|(key, _)| *key);
-    if let Some(oldest) = oldest {
+    if let Some(oldest) = oldest.filter(|(_, epoch)| *epoch < app_epoch) {
         later.remove(&oldest);
     }
     later.insert((name, app_epoch), row);

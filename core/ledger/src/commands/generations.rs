@@ -160,7 +160,6 @@ pub(crate) fn check_snapshot(state: &State) -> Result<(), String> {
         && rotation.destroyed.keys().all(|generation| state.is_destroyed(*generation))
         && (newest == Generation(0) || state.decision_on(newest) == Some(ActionKind::NewGeneration))
         && newest.0 - oldest.0 <= 1
-        && approved == rotation.moved.clone().map(Some)
-        && rotation.moved.as_ref().is_none_or(|moved| moved.pk_prf.is_none() || moved.pk_prf == state.pk_prf(moved.generation));
+        && approved == rotation.moved.clone().map(Some);
     holds.then_some(()).ok_or_else(|| "snapshot: the generations are not those that the operators approved".to_owned())
 }

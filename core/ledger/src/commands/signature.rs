@@ -28,7 +28,7 @@ use dstack_protocol::sign::{Basis, ServerRequest, SignAsk, SignKey, SignObject, 
 use dstack_protocol::state::{AskRow, Blob, EnvRow, SignedRow, State};
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, Refusal, RefusalCode, Seat, UnixMillis};
 
-use crate::view;
+use crate::{history, view};
 
 /// An app's key was replaced, by the app's own claim or by another node's release. One of the nodes, or the app, reported a wrong key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -265,7 +265,8 @@ pub(crate) fn stored(state: &mut State, cluster_id: &ClusterId, signed: &Signed,
         may_state(state, &asked.object, asked.author)?;
     }
     let seats: BTreeMap<NodeIndex, Seat> = state.seats.iter().map(|(seat, row)| (row.index, *seat)).collect();
-    let Some(row) = state.signatures.get_mut(&signed.key) else { return Err(RefusalCode::SignUnknown) };
+    let old = state.signatures.get(&signed.key).ok_or(RefusalCode::SignUnknown)?;
+    let mut row = old.clone();
     let states = |other: &&AskRow| by_release && is_release(other.basis) && other.object == asked.object;
     row.stated = row.open.values().filter(states).filter_map(|other| seats.get(&other.author).copied()).take(STATEMENTS).collect();
     // Keep only the pending requests that may still replace a key from a release.
@@ -275,6 +276,12 @@ pub(crate) fn stored(state: &mut State, cluster_id: &ClusterId, signed: &Signed,
     });
     let before = row.signed.replace(SignedRow { ask: asked, pos, bytes: Blob(signed.bytes.clone()) });
     let after = row.signed.as_ref().and_then(|signed| key_of(&signed.ask.object));
+
+    // The request may have come in a snapshot. If it named the pinned key, the old signature would answer it, and the pin would be gone.
+    if !history::keeps_pin(old, Some(&row)) {
+        return Err(RefusalCode::SignPinned);
+    }
+    state.signatures.insert(signed.key, row);
     Ok(before.and_then(|before| match (key_of(&before.ask.object), after) {
         (Some((generation, app_id, from)), Some((.., to))) if from != to => {
             Some(Replaced { generation, app_id, author: before.ask.author, from, to })

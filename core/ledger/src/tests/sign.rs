@@ -217,6 +217,12 @@ fn s4_a_key_is_pinned_by_two_seats_and_until_then_yields_to_another_nodes_releas
         assert_eq!(r.ask(2, &key(9), liar), Err(RefusalCode::SignPinned), "two seats stated the other one");
         assert!(!r.state().needs_confirmation(&key(1).key(), Seat(3)));
         assert_eq!(signature::check_snapshot(r.state(), &r.w.cluster_id), Ok(()));
+
+        // A forged state opens the request for the pinned key again, and the leader replays its signature.
+        let asked = r.state().signed(&key(1)).unwrap().ask.clone();
+        r.w.machine.state.as_mut().unwrap().signatures.get_or_default(key(1).key()).open.insert(asked.author, asked.clone());
+        assert_eq!(r.bring(&key(1), asked.pos), Some(RefusalCode::SignPinned));
+        assert_eq!(r.ask(2, &key(9), liar), Err(RefusalCode::SignPinned));
     }
 }
 

@@ -95,6 +95,17 @@ fn action(kind: ActionKind, object: Object, base_version: u64, body: Vec<u8>) ->
 }
 
 #[test]
+fn an_approval_that_a_forged_state_repeats_counts_once() {
+    let (mut w, action) = (World::new(60), policy_action(1, 0));
+    let activate = Entry::Activate { action_id: action.id(), monos: vec![w.mono(0, &action, 60_000), w.mono(1, &action, 60_000)] };
+    for (who, outcome) in [([0, 0], Err(RefusalCode::NotEnoughApprovals)), ([0, 1], Ok(Effect::Applied(action.clone())))] {
+        let row = PendingRow { action: action.clone(), approvals: w.approvals(&action, &who), ready_since: Some(UnixMillis(0)) };
+        w.state.pending.insert(action.id(), row);
+        assert_eq!(w.at(NOW, &activate), outcome);
+    }
+}
+
+#[test]
 fn without_timelock_the_last_needed_approval_applies() {
     let mut w = World::new(0);
     let a = policy_action(1, 0);

@@ -113,6 +113,11 @@ impl State {
         if generation > current && generation <= self.newest_generation() {
             return refuse(RefusalCode::GenerationAhead, format!("generation {generation}, to which this app has not moved"));
         }
+        // The log checks this when a move is proposed, but a forged state can skip that step.
+        let named = self.rotation.moved.as_ref().filter(|moved| moved.generation == generation).and_then(|moved| moved.pk_prf);
+        if named.is_some() && named != self.pk_prf(generation) {
+            return refuse(RefusalCode::GenerationAhead, format!("other roots of generation {generation} than the operators named"));
+        }
         if generation < current && has_booted && self.moves_at_once() {
             return refuse(RefusalCode::GenerationRetired, format!("generation {generation} for a guest that has booted"));
         }

@@ -3,6 +3,7 @@
 use dstack_protocol::env::EnvKeyId;
 use dstack_protocol::generation::{AppEpochProof, Move, Pace};
 use dstack_protocol::limits::APP_EPOCHS_KEPT_MAX;
+use dstack_protocol::state::EnvRow;
 
 use super::recovery::refused;
 use super::*;
@@ -58,12 +59,11 @@ fn nodes_in_a_past_state_cannot_replay_a_move_for_roots_of_their_own() {
     }
     assert_eq!(nodes.propose_move(&true_move, 2), None);
 
-    // Nor does a cosigned state pair the move with other roots.
-    let mut state = nodes.w.state().clone();
-    assert_eq!(generations::check_snapshot(&state), Ok(()));
-    let other = state.roots[&(OLD, RootTag::Prf)].clone();
-    state.roots.insert((NEW, RootTag::Prf), other);
-    refused(generations::check_snapshot(&state), "generations");
+    // Nor do other roots serve in a cosigned state that has the move.
+    assert_eq!(nodes.serves(APP), [true; 4]);
+    let state = nodes.w.machine.state.as_mut().unwrap();
+    state.roots.insert((NEW, RootTag::Prf), state.roots[&(OLD, RootTag::Prf)].clone());
+    assert_eq!(nodes.serves(APP), [true, false, true, false]);
 }
 
 #[test]
@@ -114,6 +114,40 @@ fn a_leader_neither_begins_nor_drops_a_generation() {
     nodes.settle(A_MOMENT, HONEST);
     let holders: Vec<Vec<NodeIndex>> = nodes.w.state().roots.values().map(|row| row.vks.keys().copied().collect()).collect();
     assert_eq!(holders, [nodes.running(), nodes.running()]);
+}
+
+#[test]
+fn no_switch_of_a_forged_attempt_drops_a_root() {
+    let mut nodes = Nodes::with_an_app();
+    nodes.restart(Seat(3));
+    let Some(Command::Open(open)) = nodes.plan(A_MOMENT) else { panic!("no repair is planned") };
+    assert_eq!(nodes.w.code(&Command::Open(open.clone())), None);
+
+    // An attempt without sources has no runs, so all of them are complete.
+    nodes.w.machine.state.as_mut().unwrap().attempt.as_mut().unwrap().sources.0.clear();
+    let switch = Step { kind: StepKind::Switched, join_id: open.join_id(&nodes.w.cluster_id), blamed: Vec::new() };
+    assert_eq!(nodes.w.code(&Command::Step(switch)), Some(RefusalCode::BadTranscript));
+}
+
+#[test]
+fn no_snapshot_fills_a_seat_that_the_operators_withdrew() {
+    let next = Nodes::formed(3).w.state().clone();
+    let mut own = next.clone();
+    own.seats.remove(&Seat(3));
+    assert!(!crate::history::fills_a_withdrawn_seat(&own, &next));
+    own.seating.roster.seats.pop();
+    refused(crate::snapshot::continues(&own, &next), "a withdrawn seat is filled");
+}
+
+#[test]
+fn the_key_of_a_forged_low_epoch_displaces_no_later_one() {
+    let mut w = Nodes::with_an_app().w;
+    let state = w.machine.state.as_mut().unwrap();
+    let row = EnvRow { attempt: 1, attempt_pos: 0, since: state.log_time, combiner: NodeIndex(1), published: None };
+    state.rotation.env_keys.extend((1..=5).map(|app_epoch| (((OLD, APP), app_epoch), row.clone())));
+    let id = |app_epoch| EnvKeyId { generation: OLD, app_id: APP, app_epoch };
+    env_key::put(state, id(1), row);
+    assert!(state.env_row(id(2)).is_some());
 }
 
 #[test]
