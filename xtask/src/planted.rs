@@ -22,6 +22,7 @@ struct Bug {
     number: u32,
     title: String,
     source: String,
+    /// The kind of drawn runs to search, or `story` if none has what the bug needs.
     world: String,
     /// A story that must fail too.
     story: Option<String>,
@@ -63,14 +64,18 @@ pub(crate) fn run(shell: &Shell, numbers: &[String]) -> anyhow::Result<()> {
         // A story may also end at an assertion of its own, without a verdict.
         let passes = |program, story| violations(shell, program, &["1", "--story", story]).is_some_and(|broken| broken.is_empty());
         let fails_story = story.as_deref().is_none_or(|story| passes(&sound, story) && !passes(&faulty, story));
-        let (rule, seeds) = match search(world, |seed| catches(&[&seed.to_string()])) {
+        let found = match (world.as_str(), story) {
+            ("story", Some(story)) => catches(&["1", "--story", story]).map(|rule| (rule, 1)),
+            _ => search(world, |seed| catches(&[&seed.to_string()])),
+        };
+        let (rule, seeds) = match found {
             Some((rule, seeds)) if fails_story => {
                 caught += 1;
                 (rule, seeds)
             }
             Some((_, seeds)) => ("missed by its story".to_owned(), seeds),
-            None if fails_story && story.is_some() => ("only by its story".to_owned(), SEEDS_MAX),
-            None => ("not caught".to_owned(), SEEDS_MAX),
+            None if fails_story && story.is_some() && world != "story" => ("only by its story".to_owned(), SEEDS_MAX),
+            None => ("not caught".to_owned(), if world == "story" { 1 } else { SEEDS_MAX }),
         };
         let row = format!("| {number} | {title} | {source} | {world} | {rule} | {seeds} |");
         eprintln!("{row}");

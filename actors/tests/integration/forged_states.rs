@@ -293,13 +293,14 @@ fn nobody_deals_a_share_of_an_epoch_that_no_refresh_would_erase() {
 
 #[test]
 fn no_key_generation_overwrites_a_share_in_force() {
-    // The second time, the processes have lost their logs, and the forged state has no roots at all.
-    for has_roots in [true, false] {
+    // Without roots in the forged state, the processes have lost their logs. Nobody has approved generation 1.
+    for (has_roots, generation) in [(true, OLD), (false, OLD), (true, Generation(1))] {
         run(async {
             let (cluster, net) = (Cluster::new(3, 0).without_identity(), Net::new());
             let (blank, members) = (cluster.log.read(State::clone), Member::formed(&cluster, &net).await);
             let (real, all) = (cluster.log.read(State::clone), Vec::from_iter((1..=3).map(NodeIndex)));
-            let open = Open { attempt: 7, roots: cluster.root_tags.to_vec(), ..opening(&blank, CeremonyKind::Dkg, all.clone(), all) };
+            let open =
+                Open { generation, attempt: 7, roots: cluster.root_tags.to_vec(), ..opening(&blank, CeremonyKind::Dkg, all.clone(), all) };
             if !has_roots {
                 members.iter().for_each(|member| member.shares.guard_mut().begin_log(Some(real.clone())));
             }

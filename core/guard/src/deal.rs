@@ -190,6 +190,10 @@ impl Guard {
             // This node deals too. Nothing but the challenge shows that the other shares go to nodes that are alive.
             CeremonyKind::Dkg => {
                 check_challenge(state, challenge)?;
+                let due = ceremony::opening(state, CeremonyKind::Dkg, Vec::new(), Vec::new());
+                if (attempt.open.generation, attempt.open.new_epoch) != (due.generation, due.new_epoch) {
+                    return refuse("the generation that the operators approved, in the active epoch");
+                }
                 if !state.roots.is_empty() {
                     self.check(state, Scope::Cluster)?;
                 }

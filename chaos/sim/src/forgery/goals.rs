@@ -50,7 +50,8 @@ impl Goals {
 
     pub(super) async fn record(world: World, guests: &[Guest]) -> Self {
         let mut goals = Self::standing(world);
-        for (guest, class) in [(&guests[0], KeyClass::Env), (&guests[0], WITHDRAWN), (&guests[1], KeyClass::Env)] {
+        // The first sorts last among the rows of its app, so its row can be raised without breaking the order of the encoding.
+        for (guest, class) in [(&guests[0], KeyClass::Custom), (&guests[0], WITHDRAWN), (&guests[1], KeyClass::Env)] {
             let mut drawn = std::iter::repeat_with(|| guest.request(clients::beacon(world, A).unwrap()));
             let request = drawn.find(|request| request.ask.request.key_requests[0].class == class).unwrap();
             clients::release(world, &[A], &request).await;

@@ -1,13 +1,13 @@
 //! Forgeries of a state, made from its encoding. They name no field, so that a new one is covered as soon as it is encoded.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 use std::rc::Rc;
 
 use dstack_protocol::state::{FieldMap, FieldSpan, State};
 
-/// Places in one value that are changed. A signed message is one value, and any of its bytes spoils the signature.
+/// Places in one value that are changed whatever they hold. A signed message is one value, and any of its bytes spoils the signature.
 const PLACES_MAX: usize = 4;
 
 /// Bytes of an encoding, and what replaces them.
@@ -75,7 +75,13 @@ pub(super) fn of(real: &State, earlier: &[State]) -> Vec<Mutant> {
     for field in real.leaves() {
         let Range { start, end } = field.span;
         // The last byte is the lowest of a number.
-        for at in (start..end).rev().step_by((end - start).div_ceil(PLACES_MAX).max(1)) {
+        let mut places: BTreeSet<usize> = (start..end).rev().step_by((end - start).div_ceil(PLACES_MAX).max(1)).collect();
+
+        // A value with an encoding of its own, such as the table of intents, shows no fields. Its counters and tags are small bytes.
+        let is_small = |at: &usize| real.bytes[*at] < 8 && real.bytes[*at..=*at + 1] != [0, 0];
+        let is_hash_or_signature = matches!(end - start, 32 | 64);
+        places.extend((start..end.saturating_sub(1)).filter(|_| end - start > size_of::<u64>() && !is_hash_or_signature).filter(is_small));
+        for at in places {
             mutants.push(Mutant::new(&real, field, "is raised", vec![(at..at + 1, vec![real.bytes[at].wrapping_add(1)])]));
         }
         mutants.push(Mutant::new(&real, field, "is zero", vec![(start..end, vec![0; end - start])]));

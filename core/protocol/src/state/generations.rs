@@ -114,8 +114,8 @@ impl State {
             return refuse(RefusalCode::GenerationAhead, format!("generation {generation}, to which this app has not moved"));
         }
         // The log checks this when a move is proposed, but a forged state can skip that step.
-        let named = self.rotation.moved.as_ref().filter(|moved| moved.generation == generation).and_then(|moved| moved.pk_prf);
-        if named.is_some() && named != self.pk_prf(generation) {
+        let has_other_roots = |moved: &&Move| moved.pk_prf.is_some() && moved.pk_prf != self.pk_prf(moved.generation);
+        if let Some(Move { generation, .. }) = self.rotation.moved.as_ref().filter(has_other_roots) {
             return refuse(RefusalCode::GenerationAhead, format!("other roots of generation {generation} than the operators named"));
         }
         if generation < current && has_booted && self.moves_at_once() {

@@ -213,6 +213,10 @@ fn of_operators(folder: &ClusterFolder, next: &OperatorsBody, signer: &[u8; 32])
         }
         text += &format!("+ operator      {}\n", described(key));
     }
+    if next.k > present.k || present.keys.iter().any(|key| !next.operators.contains(key)) {
+        text += &format!("note: nodes that a host has paused or copied still obey {} of the present keys; ", present.k);
+        text += "destroy the keys that leave, and if that many may have leaked, see `dstack generation --help`\n";
+    }
     if usize::from(next.k) == next.operators.len() {
         text += "warning: every key must sign, so after the loss of one nothing can ever be changed again\n";
     }

@@ -59,11 +59,11 @@ fn nodes_in_a_past_state_cannot_replay_a_move_for_roots_of_their_own() {
     }
     assert_eq!(nodes.propose_move(&true_move, 2), None);
 
-    // Nor do other roots serve in a cosigned state that has the move.
+    // A cosigned state that pairs the move with other roots serves nobody.
     assert_eq!(nodes.serves(APP), [true; 4]);
     let state = nodes.w.machine.state.as_mut().unwrap();
     state.roots.insert((NEW, RootTag::Prf), state.roots[&(OLD, RootTag::Prf)].clone());
-    assert_eq!(nodes.serves(APP), [true, false, true, false]);
+    assert_eq!(nodes.serves(APP), [false; 4]);
 }
 
 #[test]
