@@ -27,6 +27,7 @@ use crate::failure::{CommandResult, Failure};
 use crate::files;
 use crate::nodes::{NodeArguments, Nodes, block_on};
 use crate::operator::{OperatorKey, Yes, consent};
+use crate::policy::description::utc;
 use crate::waiting::Waiting;
 
 #[derive(Subcommand)]
@@ -270,8 +271,11 @@ fn import(dir: &Path, arguments: &NodeArguments, key: &Path, timeout: Duration, 
         if dry_run {
             return Ok((bundle, "dry-run"));
         }
-        let cluster_id = &nodes.folder.cluster_id;
-        let consent = consent(&format!("pin collateral\n  cluster       {cluster_id}\n{}", described(&bundle)), yes)?;
+        let ends = |bundle: &CollateralBundle| bundle.facts().values().map(|facts| facts.next_update).min();
+        let sooner = ends(&bundle).filter(|end| Some(*end) < ends(&base));
+        let warn = |end| format!("warning: this expires before the collateral in force; from {} on, guests are REFUSED\n", utc(end));
+        let (cluster_id, warning) = (&nodes.folder.cluster_id, sooner.map(warn).unwrap_or_default());
+        let consent = consent(&format!("pin collateral\n  cluster       {cluster_id}\n{}{warning}", described(&bundle)), yes)?;
         let request = key.sign_collateral(cluster_id, pin, &consent);
         let state = match nodes.submit_collateral(&request, timeout).await {
             Ok(()) => "pinned",

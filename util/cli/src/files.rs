@@ -11,8 +11,8 @@ use crate::failure::Failure;
 
 /// The beginning of an operator's key file.
 pub(crate) const SECRET_PREFIX: &str = "DSTACK-OPERATOR-SECRET-KEY-1:";
-/// A bound on the files that `--force` may replace.
-const OUTPUT_BYTES_MAX: usize = 16 << 20;
+/// A bound on the files that [`overwrite`] reads. The longest is the request of a recovery, which has a whole export.
+const OUTPUT_BYTES_MAX: usize = 2 * dstack_protocol::state::STATE_BYTES_MAX;
 
 /// Reads a whole file of at most `bytes_max`.
 pub(crate) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Failure> {
@@ -56,7 +56,7 @@ pub(crate) fn write_secret(path: &Path, bytes: &SecretBytes) -> Result<(), Failu
     bytes.expose(|bytes| write_whole(path, bytes, 0o600, link_new))
 }
 
-/// Writes a file in place of what was there, unless that is a secret key.
+/// Writes a file in place of what was there, unless that is a secret key. A name that the user chose takes [`overwrite`].
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     let old = std::fs::metadata(path).ok();
     // A rename would put a file in the place of a pipe or a device, such as /dev/stdout.
@@ -71,7 +71,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     write_whole(&target, bytes, old.map_or(0o644, |old| old.mode() & 0o777), |draft, path| std::fs::rename(draft, path))
 }
 
-/// Writes a file that the user has named with `--force`. That replaces only an earlier output of the command, which `is_own` recognizes.
+/// Writes a file that the user has named, and may have mistyped. It replaces only an earlier output of the command, which `is_own` recognizes.
 pub(crate) fn overwrite(path: &Path, bytes: &[u8], is_own: impl Fn(&[u8]) -> bool) -> Result<(), Failure> {
     let has_content = std::fs::metadata(path).is_ok_and(|old| old.is_file() && old.len() > 0);
     if has_content && !holds_secret_key(path) && !read(path, OUTPUT_BYTES_MAX).is_ok_and(|old| is_own(&old)) {

@@ -70,6 +70,8 @@ fn the_roots_are_replaced_under_load_and_the_new_ones_survive_restarts_and_a_tot
     assert_eq!(boot(&cluster, &guest, None), Err(Some(RefusalCode::GenerationAhead)));
     guest.pin = old_pin;
     is_premature(&cluster, "move", 1, "custodian prove");
+    let (_, _, mistyped) = outcome(cluster.generation("move", 1).unwrap().args(["--pinned", &"ab".repeat(20)])).unwrap();
+    assert!(mistyped.contains("no app has the pinned id abab"), "{mistyped}");
     soon("the proofs", || {
         custodians.iter().for_each(|custodian| _ = cluster.custodian_prove(custodian));
         cluster
@@ -116,6 +118,25 @@ fn the_roots_are_replaced_under_load_and_the_new_ones_survive_restarts_and_a_tot
     assert_eq!(boot_on(&cluster, &guest, 1), new_keys);
     assert!(pull(&cluster, &old_copy).contains("the copy from before the recovery is kept in"));
     assert_eq!(boot(&cluster, &guest, Some(0)), Err(Some(RefusalCode::GenerationRetired)));
+}
+
+#[test]
+fn a_backup_from_between_the_move_and_the_destruction_recovers_both_generations() {
+    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let (guest, custodians) = (Load::guest(&mut cluster), cluster.proven_custodians(2, 2).unwrap());
+    let old_keys = boot_on(&cluster, &guest, 0);
+    begin(&mut cluster);
+    soon("the proofs", || {
+        custodians.iter().for_each(|custodian| _ = cluster.custodian_prove(custodian));
+        cluster.apply(&mut cluster.generation("move", 1).unwrap()).map_err(|error| error.to_string())
+    });
+    let (new_keys, copy) = (boot_on(&cluster, &guest, 1), cluster.dir().join("copy"));
+    pull(&cluster, &copy);
+
+    cluster.destroy(1).unwrap();
+    cluster.recover(&copy, &custodians).unwrap();
+    assert_eq!(boot_on(&cluster, &guest, 1), new_keys);
+    assert_eq!(boot(&cluster, &guest, Some(0)), Ok((0, old_keys)));
 }
 
 #[test]

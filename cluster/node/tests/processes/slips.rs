@@ -169,9 +169,9 @@ fn a_new_operator_has_shown_that_the_key_signs(cluster: &mut Cluster) {
 
 fn each_signer_of_a_revocation_reads_what_it_stops(cluster: &mut Cluster) {
     let all_nodes = format!("policy revoke --platform tdx {ALICE}");
-    let proposed = check(cluster, &all_nodes, 0, "THIS STOPS THE CLUSTER");
-    let approve = format!("policy approve {} {BOB} --dry-run", value(&proposed, "action").unwrap());
-    check(cluster, &approve, 0, "0 of 3 nodes in force; 2 are needed\nTHIS STOPS THE CLUSTER");
+    check(cluster, &all_nodes, 1, "CANNOT BE UNDONE");
+    let proposed = check(cluster, &format!("{all_nodes} --accept no-node-left"), 0, "0 of 3 nodes in force");
+    check(cluster, &format!("policy approve {} {BOB}", value(&proposed, "action").unwrap()), 1, "--accept no-node-left");
     check(cluster, &format!("{all_nodes} --base-version 0 --sign-only revoke.bin"), 0, "THIS STOPS THE CLUSTER");
 
     check(cluster, &format!("policy revoke --generation 0 {ALICE}"), 0, "NO APP GETS A KEY of generation 0");

@@ -62,7 +62,11 @@ async fn prove(arguments: &Arguments, nodes: &Nodes, key: &CustodianKey, path: &
     while Instant::now() < until {
         let state = online::extract(nodes, until - Instant::now()).await.map_err(|error| error.failure())?;
         if let Some(Err(what)) = seen.as_ref().map(|seen| memory::continues(seen, &state)) {
-            return Err(Failure::wrong(what, format!("ask the operators; if they went back on purpose, remove {}", path.display())));
+            let hint = format!(
+                "check --genesis and --memory, and ask the operators; only if they went back on purpose, move {} away",
+                path.display()
+            );
+            return Err(Failure::wrong(what, hint));
         }
         if view::custodians(&state).and_then(|custodians| custodians.index_of(&key.public())).is_none() {
             let hint = "operators name custodians with `dstack policy custodians`; `dstack policy list --pending` shows whether that waits";

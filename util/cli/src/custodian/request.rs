@@ -58,22 +58,29 @@ pub(crate) fn build(folder: &Path, reported: &State) -> Result<Option<Vec<u8>>, 
     Ok(Some(request.encode()))
 }
 
-/// One custodian's signed Deals, one for each root.
+/// Two generations have shares at a time, each of all roots.
+const DEALS_MAX: usize = 2 * RootTag::ALL.len();
+
+/// One custodian's signed Deals, one for each root of each generation.
 pub(super) struct Deals(pub(super) Vec<Message>);
 
 impl Wire for Deals {
-    const BYTES_MAX: usize = 32 + RootTag::ALL.len() * Message::BYTES_MAX;
+    const BYTES_MAX: usize = 32 + DEALS_MAX * Message::BYTES_MAX;
     fn write(&self, w: &mut Writer) {
         self.0.iter().fold(w.label_v1("DKMS-V1-DEALS").count1(self.0.len()), |w, deal| w.value(deal));
     }
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         r.label_v1("DKMS-V1-DEALS")?;
-        let count = r.count1("deals", RootTag::ALL.len())?;
+        let count = r.count1("deals", DEALS_MAX)?;
         let deals = r.list("deals", count, 1, Message::read)?;
         let of_one =
             deals.first().is_some_and(|first| deals.iter().all(|deal| (deal.kind, deal.index) == (MessageKind::Deal, first.index)));
         if of_one { Ok(Self(deals)) } else { Err(DecodeError::Field { field: "deals", reason: "not the Deals of one custodian" }) }
     }
+}
+
+pub(crate) fn is_request(bytes: &[u8]) -> bool {
+    Request::decode(bytes).is_ok()
 }
 
 pub(crate) fn read_deals(path: &Path) -> Result<Vec<Message>, Failure> {

@@ -159,7 +159,9 @@ fn moved(body: &Move) -> Vec<Field> {
     };
     let pinned = if body.pinned.is_empty() { vec!["none".to_owned()] } else { body.pinned.iter().map(ToString::to_string).collect() };
     let roots = format!("{}, with pk_prf {}", body.generation, body.pk_prf.map_or_else(|| "not named".to_owned(), hex::encode));
-    vec![Field::one("generation", roots), Field::one("when", pace), Field::new("pinned apps", pinned)]
+    let of_pins =
+        (!body.pinned.is_empty()).then(|| Field::one("pins", "give only the OLD keys; an app that has moved already CANNOT OPEN ITS DISK"));
+    [Field::one("generation", roots), Field::one("when", pace), Field::new("pinned apps", pinned)].into_iter().chain(of_pins).collect()
 }
 
 /// Every rule of a policy, in words.

@@ -56,10 +56,19 @@ pub(super) fn revocation_impact(revoking: &Value) -> String {
     let numbers = ["before", "after", "needed", "approvals_without_proof"].map(|name| revoking.get(name).and_then(Value::as_u64));
     let [Some(before), Some(after), Some(needed), Some(k)] = numbers else { return String::new() };
     let leaves = format!("  leaves        {after} of {before} nodes in force; {needed} are needed\n");
+    if leaves_no_node(revoking) {
+        return leaves;
+    }
     if after < needed {
         return format!("{leaves}THIS STOPS THE CLUSTER, and needs {k} approvals\n{WAY_BACK}\n");
     }
     format!("{leaves}  approvals     {k}, unless {needed} of those nodes sign that they serve now\n")
+        + &format!("note: {k} approvals apply it even while fewer serve, and that stops the cluster; see `dstack status`\n")
+}
+
+/// Whether no node would be in force. None could then put an `Unrevoke` into the log.
+pub(super) fn leaves_no_node(revoking: &Value) -> bool {
+    revoking.get("after").and_then(Value::as_u64) == Some(0)
 }
 
 /// Takes the place of [`revocation_impact`] where no quorum of nodes was asked, or answered.
@@ -77,8 +86,7 @@ pub(super) fn unproven_removal(revoking: &Value) -> String {
     )
 }
 
-const WAY_BACK: &str =
-    "`dstack policy unrevoke` can start a stopped cluster again only while the revoked nodes still run with their shares";
+const WAY_BACK: &str = "`dstack policy unrevoke` can start a stopped cluster again only if one node stays in force, and the revoked ones still run with their shares";
 
 #[cfg(test)]
 mod tests {

@@ -9,13 +9,14 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use dstack_ledger::seating::Standing;
+use dstack_protocol::generation::Move;
 use dstack_protocol::governance::{Action, ActionKind, Object, OperatorsBody};
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::printable::line;
 use dstack_protocol::roster::Roster;
 use dstack_protocol::{AppId, Seat, Wire as _};
 
-use super::progress::{Progress, revocation_impact, unknown_impact};
+use super::progress::{Progress, leaves_no_node, revocation_impact, unknown_impact};
 use super::{registry, roster};
 use crate::cluster::{ClusterFolder, seat_list, survey};
 use crate::failure::{CommandResult, Failure};
@@ -33,6 +34,10 @@ enum Risk {
     SilentMember,
     /// Too few keys of a new list of operators are known to sign.
     UnprovenOperators,
+    /// A revocation names every node.
+    NoNodeLeft,
+    /// A move pins an id that no app has.
+    UnknownApp,
 }
 
 /// The risks that the operator takes.
@@ -67,11 +72,16 @@ pub(super) fn review(nodes: &Nodes, action: &Action, signer: &[u8; 32], accepted
             let what = format!("the cluster never had a seat {seat}, so this would stop no node, and shut out a later one");
             return Err(Failure::usage(what, "see `dstack cluster members`"));
         }
-        (ActionKind::Revoke, object) => return Ok(of_revocation(nodes, object)),
+        (ActionKind::Revoke, object) => {
+            let finding;
+            (text, finding) = of_revocation(nodes, object);
+            Vec::from_iter(finding)
+        }
         _ if nodes.is_offline => Vec::new(),
         (ActionKind::SetAppPolicy, Object::App(app_id)) => {
             block_on(of_app(nodes, *app_id, &AppPolicy::decode(&action.body).map_err(undecodable)?))?
         }
+        (ActionKind::MoveApps, _) => block_on(of_move(nodes, &Move::decode(&action.body).map_err(undecodable)?))?,
         (ActionKind::SetRoster, _) => block_on(of_roster(nodes, &Roster::decode(&action.body).map_err(undecodable)?))?,
         _ => Vec::new(),
     };
@@ -111,27 +121,52 @@ async fn of_app(nodes: &Nodes, app_id: AppId, policy: &AppPolicy) -> Result<Vec<
     Ok(finding.into_iter().collect())
 }
 
-/// Says what a revocation stops. That is only a warning, and needs no node, because nothing may hold a revocation up.
-fn of_revocation(nodes: &Nodes, object: &Object) -> String {
-    let stops = |what: &str| format!("warning: {what}, until k operators undo this with `dstack policy unrevoke` and the timelock ends\n");
-    let impact = || {
-        let ask = async { Progress::of(nodes, object, ADVICE_TIMEOUT).await.map_err(|error| error.failure()) };
-        let progress = if nodes.is_offline { None } else { block_on(ask).ok() };
-        progress.map_or_else(unknown_impact, |progress| revocation_impact(&progress.revoking))
+/// The app that a mistyped pin was meant for moves, and loses its data unless it was prepared for that.
+async fn of_move(nodes: &Nodes, moved: &Move) -> Result<Vec<Finding>, Failure> {
+    if moved.pinned.is_empty() {
+        return Ok(Vec::new());
+    }
+    let apps = registry::apps(nodes, COMMAND_TIMEOUT).await?;
+    let known = BTreeSet::from_iter(apps.iter().map(|app| app.app_id.to_string()));
+    let finding = |app_id: &AppId| Finding {
+        risk: Risk::UnknownApp,
+        what: format!("no app has the pinned id {app_id}; the app that you meant would get OTHER KEYS at its next boot"),
+        instead: "see `dstack app list`".to_owned(),
     };
-    match object {
-        Object::App(_) if nodes.is_offline => String::new(),
-        // The revocation of a mistyped id is applied too, and the operator would believe the app stopped.
-        Object::App(_) => match block_on(registry::Standing::of(nodes, object, ADVICE_TIMEOUT)) {
-            Ok(standing) if standing.policy.is_none() && standing.pending.is_empty() => {
-                "warning: no app with this id is registered, so this STOPS NO GUEST that has keys; see `dstack app list`\n".to_owned()
-            }
-            _ => String::new(),
-        },
-        Object::Generation(generation) => stops(&format!("NO APP GETS A KEY of generation {generation}, not even to open its disk")),
-        Object::Delegation => stops("NO ADOPTED APP GETS A KEY"),
-        Object::Platform(platform) => stops(&format!("NO GUEST ON {} GETS A KEY", platform.name())) + &impact(),
-        _ => impact(),
+    Ok(moved.pinned.iter().filter(|app_id| !known.contains(&app_id.to_string())).map(finding).collect())
+}
+
+/// Says what a revocation stops. Nothing may hold one up that can be undone, so this needs no node, and is then only a warning.
+fn of_revocation(nodes: &Nodes, object: &Object) -> (String, Option<Finding>) {
+    let stops = |what: &str| format!("warning: {what}, until k operators undo this with `dstack policy unrevoke` and the timelock ends\n");
+    let of_guests = match object {
+        Object::App(_) => return (of_app_revocation(nodes, object), None),
+        Object::Generation(generation) => {
+            return (stops(&format!("NO APP GETS A KEY of generation {generation}, not even for its disk")), None);
+        }
+        Object::Delegation => return (stops("NO ADOPTED APP GETS A KEY"), None),
+        Object::Platform(platform) => format!("warning: NO GUEST ON {} GETS A KEY\n", platform.name()),
+        _ => String::new(),
+    };
+
+    let ask = async { Progress::of(nodes, object, ADVICE_TIMEOUT).await.map_err(|error| error.failure()) };
+    let Some(progress) = (if nodes.is_offline { None } else { block_on(ask).ok() }) else { return (of_guests + &unknown_impact(), None) };
+    let finding = leaves_no_node(&progress.revoking).then(|| Finding {
+        risk: Risk::NoNodeLeft,
+        what: "this revokes every node, and CANNOT BE UNDONE: only custodians can bring the keys back, and without a backup they are LOST"
+            .into(),
+        instead: "move the nodes to another build first, with `dstack cluster upgrade`".to_owned(),
+    });
+    (of_guests + &revocation_impact(&progress.revoking), finding)
+}
+
+/// The revocation of a mistyped id is applied too, and the operator would believe the app stopped.
+fn of_app_revocation(nodes: &Nodes, app: &Object) -> String {
+    match (!nodes.is_offline).then(|| block_on(registry::Standing::of(nodes, app, ADVICE_TIMEOUT))) {
+        Some(Ok(standing)) if standing.policy.is_none() && standing.pending.is_empty() => {
+            "warning: no app with this id is registered, so this STOPS NO GUEST that has keys; see `dstack app list`\n".to_owned()
+        }
+        _ => String::new(),
     }
 }
 

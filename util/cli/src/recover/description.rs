@@ -26,11 +26,14 @@ pub(crate) fn describe(file: &RecoveryFile, state: &State) -> String {
     let (newest, package) = (state.newest_generation(), state.packages.get(&recover.package));
     if package.is_some_and(|package| !dstack_ledger::commands::backup::has(package, newest)) {
         row("GIVES UP", format!("generation {newest}, which this package lacks; sign only if no app has moved to it"));
+    } else {
+        row("roots", format!("up to generation {newest}; if the cluster had a later one, all data under its keys is LOST"));
     }
-    row("roots", format!("up to generation {newest}; if the cluster had a later one, all data under its keys is LOST"));
     row("collateral", hex::encode(recover.collateral_id));
     for grant in &recover.seats {
-        let lifted = if governance.revoked.contains(&Object::Seat(grant.seat)) { ", NO LONGER REVOKED" } else { "" };
+        let was_revoked =
+            |old: &SeatGrant| old.platform_identity == grant.platform_identity && governance.revoked.contains(&Object::Seat(old.seat));
+        let lifted = if state.grants().iter().any(was_revoked) { ", NO LONGER REVOKED" } else { "" };
         let machine = hex::encode(&grant.platform_identity);
         row(&format!("seat {}", grant.seat), format!("{}, machine {machine}, hosts [{}]{lifted}", grant.address, grant.hosts.join(" ")));
     }

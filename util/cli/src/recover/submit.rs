@@ -34,7 +34,7 @@ const AGAIN: &str = "fetch a new request with --request-out, and have the custod
 pub(crate) struct Arguments {
     #[command(flatten)]
     nodes: NodeArguments,
-    /// Write the request for the custodians to this file.
+    /// Write the request for the custodians to this file. Only an earlier request is overwritten.
     #[arg(long, conflicts_with = "deals")]
     request_out: Option<PathBuf>,
     /// Files of `dstack custodian deal`.
@@ -76,7 +76,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
             if let Some(path) = &arguments.request_out {
                 let bytes = request::build(&arguments.nodes.genesis, &state)?.ok_or_else(unopened)?;
                 if !arguments.dry_run {
-                    files::replace(path, &bytes)?;
+                    files::overwrite(path, &bytes, request::is_request)?;
                 }
                 let progress = if arguments.dry_run { "dry-run" } else { "awaiting-deals" };
                 return Ok(format!("attempt={}\ndeals_needed={}\nstate={progress}\n", attempt.open.attempt, threshold(base)));
