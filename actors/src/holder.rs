@@ -152,7 +152,12 @@ impl Holder {
             }
             None => Possessed::check(ask, from)?,
         };
-        lock(&self.possessed).insert(name, proof);
+
+        // A proof names its node by an index, which another history of the log may have given to somebody else. The beacon ties it to this one.
+        let beacon = read(&*self.log, |state| state.beacons.get(&ask.request.beacon_pos).map(|row| row.value))?;
+        if beacon == Some(ask.request.beacon) {
+            lock(&self.possessed).insert(name, proof);
+        }
         Ok(Some(proof))
     }
 

@@ -181,6 +181,10 @@ fn s5_a_guests_signature_serves_the_node_that_shows_it() {
         let (keys, ca) = (guest.released_to(&cluster, 1, KeyClass::Env), guest.released_to(&cluster, 1, KeyClass::P256));
         let light = |ask: &Ask| Ask { evidence: vec![], possession: None, ..ask.clone() };
         assert_eq!(asked(light(&keys), 1).await, Some(RefusalCode::NeedEvidence));
+        let mut of_another_history = guest.released(&cluster, 1, KeyClass::Env);
+        of_another_history.ask.request.beacon = [9; 32];
+        assert!(asked(of_another_history.shown(NodeIndex(1)).unwrap(), 1).await.is_some());
+        assert_eq!(asked(light(&keys), 1).await, Some(RefusalCode::NeedEvidence), "that proof is not kept");
         assert_eq!(asked(keys.clone(), 1).await, None);
         assert_eq!(asked(light(&keys), 1).await, None, "shown once");
         // Node 3 copies what is public, then everything but the signature.

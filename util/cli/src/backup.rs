@@ -19,9 +19,9 @@ use crate::cluster::ClusterFolder;
 use crate::context::GenesisArgument;
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{CallError, NodeArguments, Nodes, PAUSE, block_on};
-use crate::policy::description::utc;
+use crate::policy::description::{headline, utc};
 use crate::waiting::Waiting;
-use crate::{args, files, landmark};
+use crate::{args, files, landmark, revocations_seen};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -84,7 +84,7 @@ pub(crate) fn run(command: Command) -> CommandResult {
 fn verify(arguments: &Verify) -> CommandResult {
     let folder = ClusterFolder::load(&arguments.genesis)?;
     let (_, state) = load(&folder, &arguments.data)?;
-    let text = summary(&state) + &compare(landmark::recall(&folder)?.as_ref(), &state, arguments.waivers)?;
+    let text = summary(&state) + &compare_with_memory(&folder, &state, arguments.waivers)?;
     if backup::newest_counting(&state).is_none_or(|package| package.attempt.custodians != view::custodians(&state)) {
         let what = "too few custodians have proved that they can open a package for the present set";
         return Err(Failure::wrong(what, "have them run `dstack custodian prove`, then pull again").with_stdout(text));
@@ -208,7 +208,7 @@ async fn download(nodes: &Nodes, address: &str) -> Result<([u8; 32], Export), Ca
     Err(wrong(format!("a state of more than {STATE_BYTES_MAX} bytes")))
 }
 
-/// Reads and verifies the export in `data`. [`compare`] must follow.
+/// Reads and verifies the export in `data`. [`compare_with_memory`] must follow.
 pub(crate) fn load(folder: &ClusterFolder, data: &Path) -> Result<(Export, State), Failure> {
     let path = data.join(EXPORT_FILE);
     if !path.exists() {
@@ -226,7 +226,19 @@ fn verified(folder: &ClusterFolder, export: Export, source: &str) -> Result<(Exp
 }
 
 /// Compares an exported state with what the operator has seen of the running cluster. Returns notes and warnings.
-pub(crate) fn compare(known: Option<&Landmark>, state: &State, waivers: Waivers) -> CommandResult {
+pub(crate) fn compare_with_memory(folder: &ClusterFolder, state: &State, waivers: Waivers) -> CommandResult {
+    let mut text = compare(landmark::recall(folder)?.as_ref(), state, waivers)?;
+    for action in revocations_seen::missing_in(folder, state)? {
+        let what = format!("the export lacks an action that this genesis folder saw applied: {}", headline(&action));
+        if !waivers.accept_older {
+            return Err(Failure::wrong(what, format!("{ANOTHER}; only if none has it, give --accept-older and repeat that revocation")));
+        }
+        text += &format!("WARNING: {what}\n");
+    }
+    Ok(text)
+}
+
+fn compare(known: Option<&Landmark>, state: &State, waivers: Waivers) -> CommandResult {
     let found = recovery::landmark(state).ok_or_else(|| Failure::wrong("the export is of a cluster without roots", ANOTHER))?;
     compare_landmarks(known, &found, waivers)
 }

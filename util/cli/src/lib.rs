@@ -40,6 +40,7 @@ mod output_folder;
 mod policy;
 mod recover;
 mod rehearsal;
+mod revocations_seen;
 mod table;
 mod version;
 mod waiting;

@@ -133,8 +133,18 @@ fn a_backup_from_between_the_move_and_the_destruction_recovers_both_generations(
     let (new_keys, copy) = (boot_on(&cluster, &guest, 1), cluster.dir().join("copy"));
     pull(&cluster, &copy);
 
+    // The old head stands for an export whose count of actions an attacker has raised. The revocation is missed all the same.
+    let (head, mistake) = (cluster.genesis().join("head.bin"), "ab".repeat(20));
+    let old_head = std::fs::read(&head).unwrap();
+    cluster.apply(cluster.policy("revoke").unwrap().args(["--app-id", &mistake])).unwrap();
+    std::fs::write(&head, old_head).unwrap();
+    let refusal = cluster.plan_recovery(&copy, &[]).unwrap_err().to_string();
+    assert!(refusal.contains(&format!("saw applied: REVOKE at once app {mistake}")), "{refusal}");
+
     cluster.destroy(1).unwrap();
-    cluster.recover(&copy, &custodians).unwrap();
+    cluster.use_recovery(&cluster.plan_recovery(&copy, &["--accept-older"]).unwrap());
+    cluster.start_all().unwrap();
+    cluster.complete_recovery(&custodians).unwrap();
     assert_eq!(boot_on(&cluster, &guest, 1), new_keys);
     assert_eq!(boot(&cluster, &guest, Some(0)), Ok((0, old_keys)));
 }

@@ -5,6 +5,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use dstack_protocol::governance::Object;
+use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, Wire as _};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 
@@ -99,7 +101,11 @@ fn describe(pinned: &Pinned, request: &Request, verified: &Verified) -> String {
         for name in allowed_names(&verified.state.governance, node) {
             text += &format!("    measurement {}\n", hex::encode(name.measurement));
         }
-        if pinned.seen.as_ref().is_some_and(|seen| allowed_names(&seen.governance, node).next().is_none()) {
+        // A revoked measurement stays among the allowed ones.
+        let was_allowed = |seen: &State| {
+            allowed_names(&seen.governance, node).any(|name| !seen.governance.revoked.contains(&Object::Measurement(name.measurement)))
+        };
+        if !pinned.seen.as_ref().is_none_or(was_allowed) {
             text += "    WARNING: this measurement was not allowed at your last proof\n";
         }
     }

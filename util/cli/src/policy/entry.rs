@@ -17,7 +17,7 @@ use crate::args;
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{ADVICE_TIMEOUT, COMMAND_TIMEOUT, NodeArguments, Nodes, PAUSE, block_on};
 use crate::operator::{OperatorKey, Yes, consent};
-use crate::{files, landmark};
+use crate::{files, landmark, revocations_seen};
 
 /// The arguments that every new action has.
 #[derive(Args)]
@@ -192,6 +192,9 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
                 return Ok(format!("state=pending\n{status}{why}"));
             }
             Ok(progress) if progress.version > action.base_version => {
+                if let Err(failure) = revocations_seen::keep(&nodes.folder, &action) {
+                    eprintln!("warning: this revocation is not remembered for a recovery: {}", failure.what());
+                }
                 landmark::remember_after(nodes, Some(&action)).await;
                 // Nodes and later commands read these from the roster file.
                 if matches!(action.kind, ActionKind::SetRoster | ActionKind::SetOperators | ActionKind::AllowNodeMeasurement) {

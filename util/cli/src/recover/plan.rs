@@ -23,7 +23,7 @@ use crate::context::GenesisArgument;
 use crate::failure::{CommandResult, Failure};
 use crate::operator::{OperatorKey, Yes, consent};
 use crate::rehearsal::Rehearsal;
-use crate::{args, collateral, files, landmark};
+use crate::{args, collateral, files};
 
 pub(crate) const HELP: &str =
     "Stop the remaining nodes first, and keep their disks. --out becomes the genesis folder of the recovered cluster. Once k
@@ -144,7 +144,7 @@ pub(crate) fn approve(arguments: &Approve) -> CommandResult {
 
 fn rehearse(arguments: &Arguments, real: &ClusterFolder, file: &RecoveryFile) -> CommandResult {
     let (_, state) = backup::load(real, &arguments.data)?;
-    let warnings = backup::compare(landmark::recall(real)?.as_ref(), &state, arguments.signer.waivers)?;
+    let warnings = backup::compare_with_memory(real, &state, arguments.signer.waivers)?;
     let collateral = state.collaterals.get(&file.recover.collateral_id).map_or(&file.collateral, |exported| &exported.0);
     let rehearsal = Rehearsal { real, state: &state, draft: &file.recover, collateral };
     Ok(warnings + &rehearsal.plan(&arguments.out, arguments.signer.dry_run)?)
@@ -224,7 +224,7 @@ fn sign(signer: &Signer, folder: &ClusterFolder, mut file: RecoveryFile, out: &P
     if file.recover.not_after < now {
         return Err(Failure::wrong("the recovery document has expired", "plan again, into a new folder"));
     }
-    let warnings = backup::compare(landmark::recall(folder)?.as_ref(), &state, signer.waivers)?;
+    let warnings = backup::compare_with_memory(folder, &state, signer.waivers)?;
     let shown = format!("{}{}{warnings}", backup::summary(&state), describe(&file, &state));
     let Some(path) = signer.key.as_ref().filter(|_| !signer.dry_run) else { return Ok(shown + "state=dry-run\n") };
     let (key, operators) = (OperatorKey::load(path)?, &state.governance.operators);
