@@ -115,6 +115,9 @@ pub(crate) fn run(command: Command) -> CommandResult {
             let none = || Failure::wrong(format!("there is no context in {}", path.display()), "run `dstack context set --genesis DIR`");
             Context::load()?.ok_or_else(none)?.describe(&path)
         }
+        Command::Clear if files::holds_secret_key(&path) => {
+            Err(Failure::usage(format!("{} holds a secret key, which would be lost", path.display()), "check the path of the context"))
+        }
         Command::Clear => match std::fs::remove_file(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 Err(Failure::unable(format!("cannot remove {}: {error}", path.display()), "check its permissions"))

@@ -116,7 +116,7 @@ fn link_new(draft: &Path, path: &Path) -> io::Result<()> {
 }
 
 /// Whether the file begins like the key file of an operator or a custodian.
-fn holds_secret_key(path: &Path) -> bool {
+pub(crate) fn holds_secret_key(path: &Path) -> bool {
     let marks = [SECRET_PREFIX, "DSTACK-CUSTODIAN-KEY-", "age-encryption.org/", "-----BEGIN AGE ENCRYPTED"];
     let begins_with = |mark: &str| {
         let mut beginning = vec![0; mark.len()];

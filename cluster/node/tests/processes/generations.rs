@@ -147,6 +147,13 @@ fn a_backup_from_between_the_move_and_the_destruction_recovers_both_generations(
     cluster.complete_recovery(&custodians).unwrap();
     assert_eq!(boot_on(&cluster, &guest, 1), new_keys);
     assert_eq!(boot(&cluster, &guest, Some(0)), Ok((0, old_keys)));
+
+    // After another total loss the nodes wait for the same recovery, which lacks this revocation.
+    cluster.apply(cluster.policy("revoke").unwrap().args(["--app-id", &mistake])).unwrap();
+    cluster.wipe().unwrap();
+    cluster.start_all().unwrap();
+    let refusal = cluster.recovery_deals(&custodians).unwrap_err().to_string();
+    assert!(refusal.contains("this recovery was completed before"), "{refusal}");
 }
 
 #[test]

@@ -86,7 +86,8 @@ pub(super) fn unproven_removal(revoking: &Value) -> String {
     )
 }
 
-const WAY_BACK: &str = "`dstack policy unrevoke` can start a stopped cluster again only if one node stays in force, and the revoked ones still run with their shares";
+const WAY_BACK: &str = "`dstack policy unrevoke` starts a stopped cluster again only if a node in force and the revoked ones have all kept running; \
+    otherwise this CANNOT BE UNDONE, and without the custodians' backup all keys are LOST";
 
 #[cfg(test)]
 mod tests {

@@ -250,7 +250,8 @@ fn of_operators(folder: &ClusterFolder, next: &OperatorsBody, signer: &[u8; 32])
     }
     if next.k > present.k || present.keys.iter().any(|key| !next.operators.contains(key)) {
         text += &format!("note: nodes that a host has paused or copied still obey {} of the present keys; ", present.k);
-        text += "destroy the keys that leave, and if that many may have leaked, see `dstack generation --help`\n";
+        text += "if that many may have leaked, see `dstack generation --help`\n";
+        text += "note: keep every key until this is applied and you have pulled a new backup; an older one needs the present keys\n";
     }
     if usize::from(next.k) == next.operators.len() {
         text += "warning: every key must sign, so after the loss of one nothing can ever be changed again\n";

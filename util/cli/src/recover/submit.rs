@@ -65,6 +65,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
         let mut text = String::new();
         let state = courier.wait(|state| if is_hopeless(base, state) { None } else { before_deals(state) }).await?;
         if state.resharing.recovering.is_some() {
+            require_unspent(&nodes, base)?;
             if is_hopeless(base, &state) {
                 return Err(Failure::wrong(format!("too few custodians remain; {}", liars(base, &state)), "plan a new recovery"));
             }
@@ -103,6 +104,17 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
         }
         Ok(format!("{text}epoch={}\nstate=recovered\n", state.epoch))
     })
+}
+
+/// Nodes keep the recovery document in their configuration, so after a total loss they wait for the same recovery again. Nobody signs
+/// anything for that, and it would undo all that the operators have decided since.
+fn require_unspent(nodes: &Nodes, base: &State) -> Result<(), Failure> {
+    let start = (base.lineage_number(), base.governance.versions.values().fold(0, |sum: u64, version| sum.saturating_add(*version)));
+    if landmark::recall(&nodes.folder)?.is_none_or(|known| (known.lineage, known.actions) <= start) {
+        return Ok(());
+    }
+    let what = "this recovery was completed before; repeating it would UNDO all later revocations, operators and generations";
+    Err(Failure::wrong(what, "run `dstack recover plan` with the newest backup, into a new folder"))
 }
 
 struct Courier<'a> {
