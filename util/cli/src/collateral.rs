@@ -268,14 +268,15 @@ fn import(dir: &Path, arguments: &NodeArguments, key: &Path, timeout: Duration, 
         if pin.bundle.len() > COLLATERAL_BYTES_MAX {
             return Err(Failure::wrong(format!("the bundle has {} bytes", pin.bundle.len()), "import fewer platforms"));
         }
+        let first_expiry = |bundle: &CollateralBundle| bundle.facts().values().map(|facts| facts.next_update).min();
+        if let Some(end) = first_expiry(&bundle).filter(|end| Some(*end) < first_expiry(&base)) {
+            eprintln!("warning: this expires before the collateral in force; from {} on, guests are REFUSED", utc(end));
+        }
         if dry_run {
             return Ok((bundle, "dry-run"));
         }
-        let ends = |bundle: &CollateralBundle| bundle.facts().values().map(|facts| facts.next_update).min();
-        let sooner = ends(&bundle).filter(|end| Some(*end) < ends(&base));
-        let warn = |end| format!("warning: this expires before the collateral in force; from {} on, guests are REFUSED\n", utc(end));
-        let (cluster_id, warning) = (&nodes.folder.cluster_id, sooner.map(warn).unwrap_or_default());
-        let consent = consent(&format!("pin collateral\n  cluster       {cluster_id}\n{}{warning}", described(&bundle)), yes)?;
+        let cluster_id = &nodes.folder.cluster_id;
+        let consent = consent(&format!("pin collateral\n  cluster       {cluster_id}\n{}", described(&bundle)), yes)?;
         let request = key.sign_collateral(cluster_id, pin, &consent);
         let state = match nodes.submit_collateral(&request, timeout).await {
             Ok(()) => "pinned",

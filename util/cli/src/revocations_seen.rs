@@ -26,9 +26,14 @@ pub(crate) fn keep(folder: &ClusterFolder, action: &Action) -> Result<(), Failur
 
 /// The kept revocations that `state` neither has nor has replaced by a later signed `Revoke` or `Unrevoke`.
 pub(crate) fn missing_in(folder: &ClusterFolder, state: &State) -> Result<Vec<Action>, Failure> {
-    let entries = std::fs::read_dir(folder.dir.join(DIRECTORY)).into_iter().flatten().flatten();
+    let directory = folder.dir.join(DIRECTORY);
+    let entries: Vec<_> = match std::fs::read_dir(&directory).and_then(Iterator::collect) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        Err(error) => return Err(Failure::unable(format!("cannot read {}: {error}", directory.display()), "check its permissions")),
+    };
     let mut missing = Vec::new();
-    for path in entries.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|extension| extension == "bin")) {
+    for path in entries.iter().map(std::fs::DirEntry::path).filter(|path| path.extension().is_some_and(|extension| extension == "bin")) {
         let damaged = |error| Failure::wrong(format!("{}: {error}", path.display()), "replace it with another operator's copy");
         let seen = Action::decode(&files::read(&path, Action::BYTES_MAX)?).map_err(damaged)?;
         let last = state.governance.revocations.get(&seen.object);
