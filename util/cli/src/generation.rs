@@ -2,8 +2,6 @@
 //!
 //! Never: decides whether a step is due; the nodes refuse one that is not. Source: ADR 0059.
 
-use std::time::Duration;
-
 use clap::{Args, Subcommand};
 use dstack_protocol::generation::{Move, PINNED_MAX, Pace};
 use dstack_protocol::governance::{ActionKind, Object};
@@ -86,21 +84,20 @@ struct Status {
 }
 
 #[derive(Deserialize, PartialEq)]
-pub(crate) struct Row {
-    pub(crate) generation: u32,
+struct Row {
+    generation: u32,
     /// Absent before the key generation.
     pk_prf: Option<String>,
     stage: String,
-    /// The number of apps that get keys of this generation when they boot.
-    pub(crate) apps: u64,
+    apps: u64,
     presents_ca: bool,
     note: String,
 }
 
 /// The generations, as a quorum of nodes reports them.
-pub(crate) fn reported(nodes: &Nodes, timeout: Duration) -> Result<Vec<Row>, Failure> {
+fn reported(nodes: &Nodes) -> Result<Vec<Row>, Failure> {
     let read = |body: &[u8]| serde_json::from_slice::<Status>(body).ok();
-    let status = block_on(async { nodes.agreed(PATH_STATUS, timeout, read).await.map_err(|error| error.failure()) })?;
+    let status = block_on(async { nodes.agreed(PATH_STATUS, COMMAND_TIMEOUT, read).await.map_err(|error| error.failure()) })?;
     Ok(status.generations)
 }
 
@@ -108,13 +105,13 @@ fn reported_key(nodes: &Nodes, generation: u32) -> Result<[u8; 32], Failure> {
     if nodes.is_offline {
         return Err(Failure::usage("a move names the public key of its roots", "give --pk-prf, from `dstack generation list`"));
     }
-    let row = reported(nodes, COMMAND_TIMEOUT)?.into_iter().find(|row| row.generation == generation);
+    let row = reported(nodes)?.into_iter().find(|row| row.generation == generation);
     let key = row.and_then(|row| args::hash(&row.pk_prf?).ok());
     key.ok_or_else(|| Failure::wrong(format!("generation {generation} has no roots yet"), "see `dstack generation list`"))
 }
 
 fn list(nodes: &Nodes) -> CommandResult {
-    let generations = reported(nodes, COMMAND_TIMEOUT)?;
+    let generations = reported(nodes)?;
     let rows = generations.iter().map(|row| {
         let ca = if row.presents_ca { "presented" } else { "-" };
         [row.generation.to_string(), line(&row.stage), row.apps.to_string(), ca.to_owned(), line(&row.note)]
