@@ -157,7 +157,7 @@ fn seal(arguments: &Seal) -> CommandResult {
         let (key, epochs) = (key?, Epochs { root: row.generation.0, app: row.app_epoch });
         let file = sealed::seal(&key, epochs, &text).map_err(|error| Failure::wrong(error.to_string(), "seal fewer bytes"))?;
         if *force { files::overwrite(out, &file, |old| sealed::SealedEnv::parse(old).is_ok()) } else { files::write_new(out, &file) }?;
-        Ok(format!("sealed_env={}\nvariables={}\npublic_key={}\n", out.display(), environment.len(), hex::encode(key)))
+        Ok(format!("sealed_env={}\nvariables={}\nsealed_to={}\n", out.display(), environment.len(), hex::encode(key)))
     })
 }
 

@@ -20,6 +20,9 @@ pub enum FileError {
     /// The file exceeds its limit. Its creator is at fault.
     #[error("{} has more than the {limit_bytes} bytes allowed", .path.display())]
     TooLarge { path: PathBuf, limit_bytes: u64 },
+    /// The output would replace a key, a backup or a sealed file. The user has probably mistyped its name.
+    #[error("{} holds a key, a backup or another file of the KMS, which would be lost; name another output", .path.display())]
+    Occupied { path: PathBuf },
     /// An I/O error. The operator has to fix permissions or free space.
     #[error("cannot {action} {}: {kind}", .path.display())]
     System { action: &'static str, path: PathBuf, kind: io::ErrorKind },
@@ -78,6 +81,27 @@ pub fn make_folder_of(path: &Path) -> Result<(), FileError> {
     }
 }
 
+/// As [`write()`], for a name that a user chose. dstack's scripts replace earlier outputs, so only files that no subcommand of dstack's
+/// writes are refused.
+pub fn write_output(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
+    require_replaceable(path)?;
+    write(path, bytes, mode)
+}
+
+/// Fails if `path` begins like a key of an operator or a custodian, a document of the cluster, or an age file.
+pub fn require_replaceable(path: &Path) -> Result<(), FileError> {
+    let mut beginning = Vec::new();
+    if path.is_file() {
+        let read = File::open(path).and_then(|file| file.take(32).read_to_end(&mut beginning));
+        read.map_err(|error| FileError::system("read", path, &error))?;
+    }
+    let marks = ["DSTACK-", "DKMS-V1-", "age-encryption.org/", "-----BEGIN AGE ENCRYPTED"];
+    if marks.iter().any(|mark| beginning.starts_with(mark.as_bytes())) {
+        return Err(FileError::Occupied { path: path.to_owned() });
+    }
+    Ok(())
+}
+
 /// Atomically creates or replaces a file with the permissions `mode`.
 pub fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
     let mut beside = path.as_os_str().to_owned();
@@ -102,6 +126,19 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
 mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt as _;
+
+    #[test]
+    fn an_output_replaces_an_earlier_one_but_no_key_or_backup() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("out");
+        for precious in ["DSTACK-OPERATOR-SECRET-KEY-1:00", "DSTACK-CUSTODIAN-KEY-1", "DKMS-V1-EXPORT", "age-encryption.org/v1"] {
+            fs::write(&path, precious).unwrap();
+            assert_eq!(write_output(&path, b"new", 0o600), Err(FileError::Occupied { path: path.clone() }));
+            assert_eq!(fs::read_to_string(&path).unwrap(), precious);
+        }
+        fs::write(&path, "{}").unwrap();
+        write_output(&path, b"new", 0o600).unwrap();
+    }
 
     #[test]
     fn links_folders_pipes_and_large_files_are_refused() {

@@ -271,7 +271,9 @@ fn get_keys(arguments: &GetKeys) -> anyhow::Result<()> {
     let keys = runtime.block_on(get_keys::run(&config, Arc::new(move || clock.now())))?;
     let document = keys.document();
     match &config.output {
-        Some(file) => document.expose(|bytes| files::write(file, bytes, 0o600)).with_context(|| format!("cannot write {}", file.display())),
+        Some(file) => {
+            document.expose(|bytes| files::write_output(file, bytes, 0o600)).with_context(|| format!("cannot write {}", file.display()))
+        }
         None => document.expose(|bytes| std::io::stdout().lock().write_all(bytes)).context("standard output"),
     }
 }

@@ -44,16 +44,42 @@ pub(super) fn use_consent(data_dir: &Path) -> anyhow::Result<()> {
 
 /// Moves all that another build has written into a folder of its own, from which that build could still start.
 pub(super) fn set_aside(data_dir: &Path) -> anyhow::Result<()> {
+    // The key goes last, so that the next start completes a move that was interrupted.
+    let names = written_by_a_build(data_dir)?;
+    if let Some(aside) = move_aside(data_dir, &names.iter().map(String::as_str).collect::<Vec<_>>())? {
+        warn!(path = %aside.display(), "what another build has written in this folder is set aside");
+    }
+    Ok(())
+}
+
+/// Undoes the last [`set_aside`] if no node key has been used since, as after the start of a build that the cluster did not admit. The
+/// share that was set aside is then still the one in force, and its own build can start on it again.
+pub(super) fn take_back(data_dir: &Path) -> anyhow::Result<()> {
+    if data_dir.join(NODE_KEY_FILE).exists() {
+        return Ok(());
+    }
+    let asides = (1u32..).map(|number| data_dir.join(format!("aside-{number}"))).take_while(|aside| aside.exists());
+    let Some(aside) = asides.last().filter(|aside| aside.join(NODE_KEY_FILE).exists()) else { return Ok(()) };
+
+    // Without a key that build has taken no part in the cluster, but its store would not open here.
+    set_aside(data_dir)?;
+    // The key comes first, so that a second attempt cannot set aside what the first has brought back.
+    for name in written_by_a_build(&aside)?.iter().rev() {
+        std::fs::rename(aside.join(name), data_dir.join(name)).with_context(|| format!("cannot move {name} out of {}", aside.display()))?;
+    }
+    warn!(path = %aside.display(), "no build has joined since these files were set aside, so they are taken back");
+    Ok(())
+}
+
+/// The entries of `folder` that only one build can use, with the node key at the end.
+fn written_by_a_build(folder: &Path) -> anyhow::Result<Vec<String>> {
     let stays = |name: &str| {
         [CONSENT_FILE, folder_owner::FILE, forming::HANDOVER_FILE, SAVED_FILE, "lost+found"].contains(&name) || name.starts_with("aside-")
     };
     let mut names = Vec::new();
-    for entry in data_dir.read_dir().with_context(|| format!("cannot list {}", data_dir.display()))? {
+    for entry in folder.read_dir().with_context(|| format!("cannot list {}", folder.display()))? {
         names.extend(entry?.file_name().into_string().ok().filter(|name| !stays(name)));
     }
-    // The key goes last, so that the next start completes a move that was interrupted.
     names.sort_by_key(|name| name == NODE_KEY_FILE);
-    let aside = move_aside(data_dir, &names.iter().map(String::as_str).collect::<Vec<_>>())?;
-    warn!(path = ?aside, "another build has sealed this folder; it is set aside, and this node joins without a share");
-    Ok(())
+    Ok(names)
 }

@@ -32,7 +32,7 @@ const USED_KEY_FILE: &str = "node-key.used";
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{}: {reason}. This folder was written by other code or on another machine; start it there. To join with a new key and without a share, \
-     make the file accept-share-loss in it, or move it away and give --accept-share-loss",
+     make the file accept-share-loss in it, but only on ONE NODE AT A TIME, and when `dstack cluster may-stop` says yes",
     path.display()
 )]
 pub(super) struct SealedByOther {

@@ -68,6 +68,7 @@ pub(crate) async fn run(config: Config, socket: NativeSocket, metrics: Metrics, 
     boot_record::read_layout(&config.data_dir)?;
     let Some(mut config) = forming::seated(config, &shutdown).await? else { return Ok(()) };
     let definition = definition(&config)?;
+    data_folder::take_back(&config.data_dir)?;
     let identity = {
         let (config, lineage_id) = (config.clone(), definition.lineage_id());
         let open = move || match Identity::open(&config, &lineage_id) {

@@ -173,6 +173,7 @@ fn each_signer_of_a_revocation_reads_what_it_stops(cluster: &mut Cluster) {
     let proposed = check(cluster, &format!("{all_nodes} --accept no-node-left"), 0, "0 of 3 nodes in force");
     check(cluster, &format!("policy approve {} {BOB}", value(&proposed, "action").unwrap()), 1, "--accept no-node-left");
     check(cluster, &format!("{all_nodes} --base-version 0 --sign-only revoke.bin"), 0, "THIS STOPS THE CLUSTER");
+    check(cluster, "policy submit revoke.bin", 1, "--accept no-node-left");
 
     check(cluster, &format!("policy revoke --generation 0 {ALICE}"), 0, "NO APP GETS A KEY of generation 0");
     await_verdict(cluster, "DOWN");
@@ -324,6 +325,24 @@ fn nodes_that_seal_are_upgraded_by_one_command_that_notices_a_dead_node() {
         std::fs::write(cluster.node(seat).data_dir().join("accept-share-loss"), "").unwrap();
         restart(cluster, seat);
     };
+    // A build that nobody allowed sets the share aside, and the old build takes it back.
+    let (old_build, wrong_build) = (cluster.node(2).program.clone(), cluster.dir().join("wrong-build"));
+    run(Command::new("sh").args(["-c", "cp \"$0\" \"$1\"; echo >> \"$1\""]).arg(&program).arg(&wrong_build)).unwrap();
+    cluster.node(1).program = wrong_build;
+    std::fs::write(cluster.node(1).data_dir().join("accept-share-loss"), "").unwrap();
+    restart(&mut cluster, 1);
+    until("the wrong build's store", FORMING, || {
+        let data = cluster.node(1).data_dir();
+        let missing = dstack_processes::ClusterError::Unexpected { from: "node 1".to_owned(), got: "none".to_owned() };
+        (data.join("aside-1").exists() && data.join("standing").exists()).then_some(()).ok_or(missing)
+    })
+    .unwrap();
+    cluster.node(1).program = old_build;
+    restart(&mut cluster, 1);
+    until("node 1 to serve with its old share", FORMING, || cluster.node(1).check_ready()).unwrap();
+    assert!(cluster.node(1).log_text().contains("they are taken back"));
+
+    check(&cluster, "cluster may-stop 1 --wait 1m", 0, "may_stop=yes");
     install(&mut cluster, 1);
     until("node 1 to serve", FORMING, || cluster.node(1).check_ready()).unwrap();
     let (out, seats) = roll(&mut cluster, &upgrade, 0, "state=done", install);

@@ -41,6 +41,7 @@ pub(crate) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = arguments.action.connect()?;
+    require_apart(&arguments.archive)?;
     let keep_ms = u64::try_from(arguments.keep.as_millis()).unwrap_or(u64::MAX);
     let cutoff = UnixMillis(SystemClock::new().now().0.saturating_sub(keep_ms));
     let mut chosen = None;
@@ -67,6 +68,7 @@ pub(crate) fn check_archive(folder: &ClusterFolder, action: &Action, archive: Op
     let unchecked = "this action deletes audit records, so it is signed only after an archive of them was verified";
     let archive =
         archive.ok_or_else(|| Failure::usage(unchecked, "run `dstack audit archive --archive DIR`, and add --archive DIR here"))?;
+    require_apart(archive)?;
     let cosigned = CosignedTreeHead::decode(&action.body).map_err(|error| Failure::wrong(error.to_string(), "do not sign it"))?;
     let (size, mut time) = (cosigned.head.size, None);
     let mut replay = Replay::new(folder, Some(archive), None)?;
@@ -79,6 +81,16 @@ pub(crate) fn check_archive(folder: &ClusterFolder, action: &Action, archive: Op
     };
     tell(archive, time);
     Ok(())
+}
+
+/// A node deletes its own records after this action, and its folder is the first thing to go when it is replaced.
+fn require_apart(archive: &Path) -> Result<(), Failure> {
+    let archive = archive.canonicalize().unwrap_or_else(|_| archive.to_owned());
+    let Some(folder) = archive.ancestors().find(|folder| folder.join("standing").is_file() && folder.join("raft").is_dir()) else {
+        return Ok(());
+    };
+    let what = format!("the archive lies in {}, the data folder of a node, and would be LOST with it", folder.display());
+    Err(Failure::wrong(what, "make one elsewhere with `dstack audit archive --archive DIR`"))
 }
 
 /// On stderr, where the question before a signature appears.

@@ -13,8 +13,9 @@ use dstack_protocol::printable::line;
 use serde::{Deserialize as _, Serialize};
 use serde_json::Value;
 
+use super::seat_list;
 use super::survey::{self, Reports};
-use super::verdict::{Quorum, Verdict};
+use super::verdict::{Quorum, Verdict, unasked_holders};
 use crate::nodes::{Answer, Nodes};
 use crate::policy::roster::{self, SEATING, Seating};
 
@@ -125,7 +126,8 @@ impl Overview {
             row.seat.and_then(|seat| standings.get(&Seat(seat))).into_iter().for_each(|standing| row.stand(*standing));
         }
         let ready = nodes.iter().filter(|row| row.ready).count();
-        let verdict = Verdict::of(&nodes, Quorum { size: size.into(), threshold: threshold.into(), enough });
+        let unasked = unasked_holders(&nodes);
+        let verdict = Verdict::of(&nodes, Quorum { size: size.into(), unasked: unasked.len(), threshold: threshold.into(), enough });
         // A ready node has just heard from a majority, whereas the state of another may be old.
         let current: Vec<&Value> = nodes.iter().filter(|row| row.ready || ready < enough).filter_map(|row| row.status.as_ref()).collect();
         let figure = |pointer: &str| median(current.iter().filter_map(|status| number(status, pointer)));
@@ -173,6 +175,10 @@ impl Overview {
         }
         if nodes.len() < usize::from(threshold) {
             overview.findings.push(format!("warning: fewer than {threshold} nodes are named, so the verdict rests on their own claims"));
+        }
+        if verdict == Verdict::Down && !unasked.is_empty() {
+            let advice = "keep it running, and if it is revoked, see `dstack policy unrevoke --help`";
+            overview.findings.push(format!("warning: {} is leaving, and may hold a share that is needed; {advice}", seat_list(&unasked)));
         }
         if verdict == Verdict::SharesLost {
             // Its remedy, to start the nodes that are down, no longer helps.

@@ -3,11 +3,15 @@
 //! `SERVES` and `DEGRADED` take `t` ready nodes. `SHARES LOST` takes so many nodes that each report the loss of their own share that fewer
 //! than `t` can have one. A silent node counts as one that has its share, so neither an outage nor one node's claim leads to a recovery.
 
-use serde::Serialize;
+use std::collections::BTreeSet;
+
+use dstack_ledger::seating::Standing;
+use serde::{Deserialize as _, Serialize};
 use serde_json::Value;
 
 use super::overview::NodeRow;
 use super::seat_list;
+use crate::policy::roster::{SEATING, Seating};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "UPPERCASE")]
@@ -30,6 +34,8 @@ pub(crate) enum Verdict {
 pub(super) struct Quorum {
     /// Members of the roster, also those that were not asked.
     pub(super) size: usize,
+    /// Seats that have left the roster, but may not have given up their share yet.
+    pub(super) unasked: usize,
     pub(super) threshold: usize,
     /// Ready nodes that are believed.
     pub(super) enough: usize,
@@ -49,7 +55,7 @@ impl Verdict {
         let is_gone = |row: &&NodeRow| has_lost_share(row) || (was_formed && stage(row) == Some(BLANK));
         let members = || nodes.iter().filter(|row| row.is_member);
         let gone = members().filter(is_gone).count();
-        match members().count().max(quorum.size).saturating_sub(gone) {
+        match members().count().max(quorum.size).saturating_sub(gone) + quorum.unasked {
             left if left < quorum.threshold => Self::SharesLost,
             _ if stages.is_empty() || was_formed || gone > 0 => Self::Down,
             _ => Self::Forming,
@@ -98,6 +104,14 @@ impl Verdict {
             }
         })
     }
+}
+
+/// The leaving seats that have no row. One report suffices, because too few nodes may be left to agree, and it can only delay a recovery.
+pub(super) fn unasked_holders(nodes: &[NodeRow]) -> Vec<u16> {
+    let seatings = nodes.iter().filter_map(|row| Seating::deserialize(row.status.as_ref()?.pointer(SEATING)?).ok());
+    let leaving = seatings.flat_map(|seating| seating.standings()).filter(|(_, standing)| *standing == Standing::Leaving);
+    let unasked = leaving.map(|(seat, _)| seat.0).filter(|seat| nodes.iter().all(|row| row.seat != Some(*seat)));
+    Vec::from_iter(BTreeSet::from_iter(unasked))
 }
 
 const FORMED: &str = "formed";

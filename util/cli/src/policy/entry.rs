@@ -183,8 +183,11 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
     let Some(action) = action else { return recorded() };
     let id = action.id();
     // An applied action raises the version of its object; a pending one is listed.
+    let mut answered = false;
     for _ in 0..4 {
-        match Progress::of(nodes, &action.object, ADVICE_TIMEOUT).await {
+        let progress = Progress::of(nodes, &action.object, ADVICE_TIMEOUT).await;
+        answered = progress.is_ok();
+        match progress {
             Ok(progress) if progress.pending.contains(&hex::encode(id)) => {
                 let already = if new { None } else { signers.first().map(|approval| approval.operator) };
                 let status = list::approval_status(nodes, &id, already).await;
@@ -205,7 +208,7 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
             _ => tokio::time::sleep(PAUSE).await,
         }
     }
-    if action.kind == ActionKind::Revoke {
+    if action.kind == ActionKind::Revoke && !answered {
         return Ok(
             "state=recorded\nnote: too few nodes answer now; if this has stopped the cluster, see `dstack policy unrevoke --help`\n"
                 .to_owned(),

@@ -26,7 +26,7 @@ mod seat_hosts;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use dstack_protocol::governance::Object;
+use dstack_protocol::governance::{Entry, Object};
 
 use self::registry::Standing;
 use crate::args;
@@ -81,6 +81,8 @@ pub(crate) struct Submit {
     /// Entry files that `--sign-only` wrote, sent in this order. A proposal and its approvals are sent as one.
     #[arg(required = true)]
     entries: Vec<PathBuf>,
+    #[command(flatten)]
+    accepted: review::Accepted,
     /// Read the entries and print the ids of their actions, but send nothing.
     #[arg(long)]
     dry_run: bool,
@@ -131,6 +133,9 @@ fn submit(arguments: &Submit) -> CommandResult {
     let entries = arguments.entries.iter().map(|path| entry::load(path)).collect::<Result<Vec<_>, _>>()?;
     let mut out = String::new();
     for entry in &entry::merged(entries) {
+        if let (false, Entry::Propose { action, .. }) = (arguments.dry_run, entry) {
+            out += &review::review_against_nodes(&nodes, action, &arguments.accepted).map_err(|it| it.with_stdout(out.clone()))?;
+        }
         let state = if arguments.dry_run { "state=dry-run\n".to_owned() } else { block_on(entry::send(&nodes, entry))? };
         out += &format!("action={}\n{state}", hex::encode(entry::action_id(entry)));
     }

@@ -43,7 +43,7 @@ enum Risk {
 /// The risks that the operator takes.
 #[derive(Args, Debug, Clone)]
 pub(crate) struct Accepted {
-    /// Sign despite the risk that a refusal has named; --yes accepts none.
+    /// Go on despite the risk that a refusal has named; --yes accepts none.
     #[arg(long = "accept", value_name = "RISK", value_delimiter = ',', hide_possible_values = true)]
     risks: Vec<Risk>,
 }
@@ -58,14 +58,17 @@ struct Finding {
 
 /// Returns further lines for `signer` to read. An operator who signs offline gets only the checks that need no node.
 pub(super) fn review(nodes: &Nodes, action: &Action, signer: &[u8; 32], accepted: &Accepted) -> CommandResult {
-    let undecodable = |error| Failure::wrong(format!("the action's body: {error}"), "do not sign it");
-    let mut text = String::new();
+    if action.kind != ActionKind::SetOperators {
+        return review_against_nodes(nodes, action, accepted);
+    }
+    let next = OperatorsBody::decode(&action.body).map_err(undecodable)?;
+    Ok(of_operators(&nodes.folder, &next, signer)? + &accept(Vec::from_iter(lockout(&nodes.folder, &next, signer)), accepted)?)
+}
+
+/// The checks that depend on the state of the cluster. `policy submit` makes them for those who signed offline.
+pub(super) fn review_against_nodes(nodes: &Nodes, action: &Action, accepted: &Accepted) -> CommandResult {
+    let mut text = if action.kind == ActionKind::MoveApps { OLD_BACKUPS.to_owned() } else { String::new() };
     let findings = match (action.kind, &action.object) {
-        (ActionKind::SetOperators, _) => {
-            let next = OperatorsBody::decode(&action.body).map_err(undecodable)?;
-            text = of_operators(&nodes.folder, &next, signer)?;
-            Vec::from_iter(lockout(&nodes.folder, &next, signer))
-        }
         (ActionKind::Revoke, Object::Seat(seat))
             if !nodes.is_offline && nodes.folder.directory.grants().iter().all(|it| it.seat < *seat) =>
         {
@@ -85,6 +88,19 @@ pub(super) fn review(nodes: &Nodes, action: &Action, signer: &[u8; 32], accepted
         (ActionKind::SetRoster, _) => block_on(of_roster(nodes, &Roster::decode(&action.body).map_err(undecodable)?))?,
         _ => Vec::new(),
     };
+    Ok(text + &accept(findings, accepted)?)
+}
+
+const OLD_BACKUPS: &str = "warning: after a recovery from a backup that lacks these roots, all data under their keys is LOST; \
+    run `dstack backup pull` now, unless you have done so since the custodians proved them\n";
+
+fn undecodable(error: dstack_protocol::DecodeError) -> Failure {
+    Failure::wrong(format!("the action's body: {error}"), "do not sign it")
+}
+
+/// Fails at the first finding whose risk is not accepted, and returns the others as warnings.
+fn accept(findings: Vec<Finding>, accepted: &Accepted) -> CommandResult {
+    let mut text = String::new();
     for Finding { risk, what, instead } in findings {
         if !accepted.risks.contains(&risk) {
             let name = risk.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();

@@ -55,6 +55,9 @@ pub(crate) fn describe(file: &RecoveryFile, state: &State) -> String {
     }
     governance.pending.values().for_each(|pending| row("drops pending", headline(&pending.action)));
     recover.revocations.iter().for_each(|action| row("applies", headline(action)));
+    if recover.revocations.iter().any(|action| matches!(action.object, Object::Platform(_) | Object::Measurement(_))) {
+        row("warning", "this also revokes NODES of that platform or measurement; if the new ones are such, the recovery fails".to_owned());
+    }
     file.signatures.keys().for_each(|operator| row("signed by", hex::encode(operator)));
     text
 }

@@ -22,7 +22,7 @@ use crate::files;
 /// Writes `bytes` to the file, or to standard output followed by `end`.
 pub fn put(output: Option<&Path>, bytes: &[u8], end: &str, mode: u32) -> anyhow::Result<()> {
     match output {
-        Some(file) => Ok(files::write(file, bytes, mode)?),
+        Some(file) => Ok(files::write_output(file, bytes, mode)?),
         None => {
             let mut out = std::io::stdout().lock();
             out.write_all(bytes).and_then(|()| out.write_all(end.as_bytes())).and_then(|()| out.flush()).context("standard output")

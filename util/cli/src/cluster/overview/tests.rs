@@ -65,6 +65,19 @@ fn shares_are_lost_only_if_too_few_can_be_left() {
 }
 
 #[test]
+fn a_seat_that_has_left_the_roster_may_still_have_its_share() {
+    let overview = three(|seat, status| {
+        (status["ready"], status["share_gone"]) = (json!(false), json!(seat != 1));
+        if seat == 1 {
+            let seats = json!([{ "seat": 7, "standing": "leaving" }]);
+            status["state"]["roster"] = json!({ "version": 2, "highest": 7, "settled": false, "seats": seats });
+        }
+    });
+    assert_eq!(overview.verdict, Verdict::Down);
+    assert!(overview.findings.iter().any(|finding| finding.contains("seat 7 is leaving")), "{:?}", overview.findings);
+}
+
+#[test]
 fn a_node_whose_position_is_confirmed_is_a_learner_until_it_has_a_vote() {
     let overview = three(|_, status| status["raft"]["voters"] = json!([2, 3]));
     assert_eq!(overview.nodes.iter().map(|node| node.role).collect::<Vec<_>>(), ["learner", "follower", "leader"]);
