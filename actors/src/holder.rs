@@ -17,11 +17,12 @@ use dstack_policy::Permit;
 use dstack_protocol::authorization::{KeyEpochs, LaunchTicket};
 use dstack_protocol::bounded::FifoMap;
 use dstack_protocol::env::EnvKeyId;
+use dstack_protocol::file::Label;
 use dstack_protocol::limits::HOLDER_WAIT_MS_MAX;
 use dstack_protocol::possession::GuestSignature;
 use dstack_protocol::release::{Ask, Go, KeyRequest, Mode, Out, ReleaseRequest, WANTS_CURRENT};
 use dstack_protocol::state::State;
-use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode, Wire as _, binding};
+use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode, UnixMillis, Wire as _, binding};
 use dstack_release::clearance::check_policy;
 use dstack_release::requester::expected_intent_id;
 use dstack_release::session::check_evidence_hash;
@@ -47,6 +48,12 @@ pub const SESSIONS_MAX: usize = 4096;
 /// Waits for a beacon that the coordinator already has, while its entry or its signatures are still on their way to this node.
 const BEACON_PAUSES_MS: [u64; 3] = [25, 125, 350];
 
+/// How long, and for how many names, a holder remembers that it has opened a file of an old generation.
+const OPENED_FILES: (u64, usize) = (7 * 86_400_000, 256);
+
+/// The generation, the app and the name in the label of a sealed file.
+pub type OpenedFile = (Generation, AppId, String);
+
 #[derive(Clone)]
 struct Pending {
     authenticated: AuthenticatedAsk,
@@ -66,6 +73,7 @@ pub struct Holder {
     sessions: Mutex<FifoMap<[u8; 32], Arc<VerifiedIdentity>, SESSIONS_MAX>>,
     possessed: Mutex<FifoMap<[u8; 32], Possessed, SESSIONS_MAX>>,
     held: Mutex<BTreeMap<NodeIndex, Arc<Semaphore>>>,
+    opened_files: Mutex<BTreeMap<OpenedFile, UnixMillis>>,
 }
 
 impl Holder {
@@ -82,6 +90,7 @@ impl Holder {
             sessions: Mutex::default(),
             possessed: Mutex::default(),
             held: Mutex::default(),
+            opened_files: Mutex::default(),
         }
     }
 
@@ -301,7 +310,8 @@ impl Holder {
     fn check_current(&self, request: &ReleaseRequest, permit: Option<&Permit>) -> Result<(), Refusal> {
         let of_operators = read(&*self.log, |state| state.generation_of(&request.app_id))?;
         let current = permit.and_then(|permit| permit.root_epoch).map_or(of_operators, |epoch| of_operators.min(Generation(epoch)));
-        if request.nonce.starts_with(&WANTS_CURRENT) && request.generation < current {
+        // A file stays with the generation that it was sealed for.
+        if request.nonce.starts_with(&WANTS_CURRENT) && request.generation < current && request.wrapped_key().is_none() {
             return Err(Refusal::new(RefusalCode::GenerationBehind, format!("generation {current}"), request.generation.to_string()));
         }
         Ok(())
@@ -392,7 +402,30 @@ impl Holder {
         };
         self.applied(go.pos).await?;
         let clear = |permit: Option<&Permit>| self.policy.clear(&self.shares, &authenticated, &go, identity.as_deref(), permit);
-        self.permitted(authenticated.ask(), &identity, Origin::Recheck, clear).await
+        let permit = self.permitted(authenticated.ask(), &identity, Origin::Recheck, clear).await?;
+        if let Some(wrapped) = authenticated.ask().request.wrapped_key() {
+            self.remember_opening(wrapped.label)?;
+        }
+        Ok(permit)
+    }
+
+    /// Operators are told these names before they destroy a generation. They are only advice, so they are not replicated.
+    fn remember_opening(&self, label: Label) -> Result<(), Refusal> {
+        if label.generation < read(&*self.log, State::newest_generation)? {
+            let (mut opened, now) = (lock(&self.opened_files), (self.now)());
+            opened.retain(|_, last| now.since(*last) <= OPENED_FILES.0);
+            let file = (label.generation, label.app_id, label.name);
+            if opened.len() < OPENED_FILES.1 || opened.contains_key(&file) {
+                opened.insert(file, now);
+            }
+        }
+        Ok(())
+    }
+
+    /// The sealed files that this process has lately helped to open although their generation has a successor.
+    pub fn old_files(&self) -> Vec<OpenedFile> {
+        let now = (self.now)();
+        lock(&self.opened_files).iter().filter(|(_, last)| now.since(**last) <= OPENED_FILES.0).map(|(file, _)| file.clone()).collect()
     }
 
     async fn applied(&self, pos: u64) -> Result<(), Refusal> {

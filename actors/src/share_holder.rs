@@ -4,7 +4,7 @@
 //! ceremony task also sees a share, in order to seal and to install it.
 //!
 //! Owns: the shares of all epochs that are kept, in locked memory, and the threads that use those of the active epoch.
-//! Never: uses a share without a permit, evaluates a point from outside, uses a share for another root (each has its own type).
+//! Never: uses a share without a permit, evaluates a point from outside under root `prf`, uses a share for another root (each has its own type).
 //! Source: threshold.md §0 "Roots", §1.2, §2.3.
 
 mod pairs;
@@ -16,15 +16,18 @@ use std::time::Instant;
 
 use actix::Message;
 use dstack_guard::{ConfirmationPermit, DealPermit, ErasurePermit, Guard, PartialPermit};
-use dstack_protocol::release::{Out, PartialPlain};
+use dstack_protocol::release::{KeyRequest, Out, PartialPlain};
 use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, Refusal, RefusalCode, RootTag};
-use dstack_release::clearance::Clearance;
+use dstack_release::clearance::{Clearance, verify_file_key};
 use dstack_secret::{Locked, Secret};
 use dstack_threshold::answer::{AnswerContext, seal_partial};
+use dstack_threshold::decryption::EncShare;
 use dstack_threshold::dkg::RootRun;
 use dstack_threshold::possession;
-use dstack_threshold::prf::{Batch, Evaluation, HashedInputCache, PrfShare, evaluate, evaluate_unproven, plain_without_proof};
+use dstack_threshold::prf::{
+    Batch, Evaluation, HashedInputCache, PartialEvaluation, PrfShare, evaluate, evaluate_unproven, plain_without_proof,
+};
 use dstack_threshold::share::{CaShare, IdShare, RootShare, ShareId};
 
 pub use self::pairs::Pairs;
@@ -43,6 +46,7 @@ struct Shares {
     prf: Option<Arc<PrfShare>>,
     ca: Option<Arc<CaShare>>,
     id: Option<Arc<IdShare>>,
+    enc: Option<Arc<EncShare>>,
     pairs: PairsInUse,
     /// All shares that are not erased yet. They outlive the log, so that a node that rejoins after a fork finds the right one.
     kept: BTreeMap<(Epoch, RootTag), (ShareId, Locked<32>)>,
@@ -97,10 +101,17 @@ impl KeptPartial {
 
 impl Serve<Evaluate> for ShareHolder {
     fn serve(&mut self, message: Evaluate) -> Result<Out, Refusal> {
-        let began = Instant::now();
-        let share = self.prf_share(message.permit.clearance())?;
-        let out =
-            self.batch(message.permit.clearance()).and_then(|batch| partial(&self.cluster_id, &share, message.permit.clearance(), &batch));
+        let (began, clearance) = (Instant::now(), message.permit.clearance());
+        let grant = clearance.grant();
+        let plain = match grant.key_requests().iter().find_map(KeyRequest::wrapped_key) {
+            Some(wrapped) => {
+                let key = verify_file_key(&wrapped)?;
+                let share = reading(&self.shares).get(&grant.generation()).and_then(|shares| shares.enc.clone()).ok_or_else(no_share)?;
+                answer(share.evaluate(&key, &random::<64>()?), clearance)
+            }
+            None => proven(&*self.prf_share(clearance)?, clearance, &self.batch(clearance)?)?,
+        };
+        let out = sealed(&self.cluster_id, plain, clearance);
         metrics::stage("evaluate", began.elapsed());
         out
     }
@@ -145,12 +156,15 @@ impl ShareHolder {
 }
 
 fn proven(share: &PrfShare, clearance: &Clearance, batch: &Batch) -> Result<PartialPlain, Refusal> {
+    Ok(answer(evaluate(share, batch, &random::<64>()?), clearance))
+}
+
+fn answer(evaluation: PartialEvaluation, clearance: &Clearance) -> PartialPlain {
     let row = clearance.row();
-    let evaluation = evaluate(share, batch, &random::<64>()?);
     let plain = evaluation.into_plain(row.pos, row.size, row.log_root);
     #[cfg(feature = "insecure-rogue")]
     let plain = crate::rogue::twisted(plain);
-    Ok(plain)
+    plain
 }
 
 fn unproven(share: &PrfShare, clearance: &Clearance, batch: &Batch) -> PartialPlain {
@@ -160,9 +174,8 @@ fn unproven(share: &PrfShare, clearance: &Clearance, batch: &Batch) -> PartialPl
     plain
 }
 
-fn partial(cluster_id: &ClusterId, share: &PrfShare, clearance: &Clearance, batch: &Batch) -> Result<Out, Refusal> {
-    let (plain, grant) = (proven(share, clearance, batch)?, clearance.grant());
-    let context = AnswerContext { cluster_id, generation: grant.generation(), req_hash: clearance.req_hash() };
+fn sealed(cluster_id: &ClusterId, plain: PartialPlain, clearance: &Clearance) -> Result<Out, Refusal> {
+    let context = AnswerContext { cluster_id, generation: clearance.grant().generation(), req_hash: clearance.req_hash() };
     seal_partial(plain, &context, clearance.epk(), random_secret()?)
         .map_err(|error| Refusal::new(RefusalCode::Malformed, "an X25519 key that is not of low order", error.to_string()))
 }
@@ -289,6 +302,7 @@ impl ShareHolderPool {
             RootShare::Prf(share) => shares.prf = Some(Arc::new(share)),
             RootShare::Ca(share) => shares.ca = Some(Arc::new(share)),
             RootShare::Id(share) => shares.id = Some(Arc::new(share)),
+            RootShare::Enc(share) => shares.enc = Some(Arc::new(share)),
         });
     }
 
@@ -298,6 +312,7 @@ impl ShareHolderPool {
             shares.prf.take_if(|_| is_named(*generation, RootTag::Prf));
             shares.ca.take_if(|_| is_named(*generation, RootTag::Ca));
             shares.id.take_if(|_| is_named(*generation, RootTag::Id));
+            shares.enc.take_if(|_| is_named(*generation, RootTag::Enc));
         }
     }
 
@@ -332,6 +347,7 @@ impl ShareHolderPool {
             shares.prf.take_if(|share| share.epoch() < epoch);
             shares.ca.take_if(|share| share.id().epoch < epoch);
             shares.id.take_if(|share| share.id().epoch < epoch);
+            shares.enc.take_if(|share| share.id().epoch < epoch);
             *generation >= oldest && !shares.kept.is_empty()
         });
     }
@@ -349,6 +365,7 @@ impl ShareHolderPool {
             RootTag::Prf => shares.prf.as_ref().map(|share| share.share_id()),
             RootTag::Ca => shares.ca.as_ref().map(|share| share.id()),
             RootTag::Id => shares.id.as_ref().map(|share| share.id()),
+            RootTag::Enc => shares.enc.as_ref().map(|share| share.id()),
         })
     }
 

@@ -7,6 +7,7 @@
 
 mod agent;
 mod apps;
+mod files;
 mod guests;
 mod outages;
 mod peers;
@@ -107,6 +108,14 @@ enum Scenario {
     },
     /// Calls of the guest agent on its socket
     Agent,
+    /// Opening of sealed files, beside `age -d` with `sha256sum`, and beside a derived key; needs age
+    Files {
+        /// Size of the large file
+        #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u64).range(1..=65_536))]
+        mib: u64,
+        #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
+        rounds: u32,
+    },
     /// A few requests of each kind, to check that this program works
     Check,
 }
@@ -130,6 +139,7 @@ fn main() -> ExitCode {
         Scenario::Resharing { rounds, rate } => resharing::run(rate, rounds),
         Scenario::Regions { rate } => regions::run(rate),
         Scenario::Agent => _ = agent::run(&Scene::start(), &[1, 8, 64], Duration::from_secs(3)),
+        Scenario::Files { mib, rounds } => files::run(&Scene::start(), mib, rounds),
         Scenario::Check => check(),
     }
     ExitCode::SUCCESS
@@ -149,6 +159,7 @@ fn check() {
     assert_eq!(requests::storm(&mut scene, 8), 0, "requests of the storm have failed");
     assert_eq!(requests::soak(&mut scene, 5, Duration::from_secs(2), 1, 0), 0, "requests of the soak have failed");
     assert_eq!(agent::run(&scene, &[2], time), 0, "calls of the agent have failed");
+    files::run(&scene, 1, 1);
     outages::run(&mut scene, 1, 15);
     peers::check();
     state::run(&[100]);

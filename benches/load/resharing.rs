@@ -43,7 +43,7 @@ fn restarts(rate: u32, rounds: u32) {
     assert!(samples.iter().all(|sample| sample.retries <= 1), "a client needed more than one retry");
 }
 
-/// Refreshes three roots on five nodes. A refresh lasts from the leader's Open until every node has erased its old shares.
+/// Refreshes all roots on five nodes. A refresh lasts from the leader's Open until every node has erased its old shares.
 fn refreshes(rate: u32, rounds: u32) {
     let mut cluster = Cluster::start(&ClusterSpec { nodes: 5, ..ClusterSpec::default() }).unwrap();
     let (load, began) = (Load::start(&mut cluster, rate), Instant::now());

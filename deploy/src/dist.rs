@@ -10,6 +10,7 @@ use crate::compose::Compose;
 use crate::gcp::{self, Firmware, GuestOs, Placement};
 use crate::image::{Digest, Source};
 use crate::nitro::{self, Kernel, Programs};
+use crate::secrets::Sealing;
 use crate::{DeployError, OutputFile};
 
 pub const IDENTITY_FILE: &str = "identity.json";
@@ -58,6 +59,8 @@ pub struct Inputs<'a> {
     pub cluster_files: [Vec<u8>; 3],
     /// It is not measured either.
     pub sealed_env: Option<Vec<u8>>,
+    /// Present exactly if the measured document lists secrets.
+    pub sealing: Option<Sealing>,
 }
 
 /// The result of a build.
@@ -108,16 +111,22 @@ pub fn build(app: &App<'_>, settings: &Settings, inputs: &Inputs<'_>, progress: 
     let compose = Compose::parse(app.docker_compose)?;
     let mut dist =
         Dist { files: vec![OutputFile::new("app-compose.json", app_compose)], nitro: None, gcp: None, warnings: compose.warnings() };
-    let compose = compose.checked(app.allows_variable)?;
+    let sealing = inputs.sealing.as_ref();
+    let compose = compose.with_secrets(sealing.map_or(&Default::default(), |sealing| &sealing.manifest)).checked(app.allows_variable)?;
     if let Some(node) = nodes.iter().chain(dstack_nodes).find(|node| node.starts_with("127.") || node.starts_with("localhost:")) {
         dist.warnings.push(format!("no cloud reaches the node {node}; for a real deployment give --node and --dstack-node"));
     }
     let mut recorded = BTreeMap::new();
+    if let Some(Sealing { program, files, .. }) = sealing {
+        dist.files.extend(files.iter().map(|(name, content)| OutputFile::new(&format!("cluster/{name}"), content.clone())));
+        recorded.insert("dstack-util", hex::encode(Digest::of(program).0));
+    }
     if let Some(size) = settings.nitro {
         let services = nitro::Services::of(&compose)?;
         let (kernel, programs) = inputs.enclave.as_ref().ok_or_else(|| missing("nitro", "give --kernel and --programs"))?;
         let software_roots = &inputs.software_roots;
-        let enclave = nitro::Enclave { name, app_id, app_compose, nodes: [nodes, dstack_nodes], software_roots, kernel, programs, size };
+        let enclave =
+            nitro::Enclave { name, app_id, app_compose, nodes: [nodes, dstack_nodes], software_roots, kernel, programs, size, sealing };
         let (identity, files) = services.build(&enclave, inputs.images, progress)?;
         let supplied = CLUSTER_FILES.iter().zip(&inputs.cluster_files);
         dist.files.extend(supplied.map(|(name, content)| OutputFile::new(&format!("cluster/{name}"), content.clone())));
@@ -131,7 +140,8 @@ pub fn build(app: &App<'_>, settings: &Settings, inputs: &Inputs<'_>, progress: 
     if let Some(placement) = &settings.gcp {
         let (os, sealed_env) = (inputs.os.as_ref().ok_or_else(|| missing("gcp", "give --os"))?, inputs.sealed_env.as_deref());
         let firmware = inputs.firmware.as_ref();
-        let machine = gcp::Machine { name, app_id, app_compose, listeners: dstack_nodes, sealed_env, placement, os, firmware };
+        let user_config = sealing.map(|sealing| gcp::user_config(sealing, nodes, &inputs.software_roots)).transpose()?;
+        let machine = gcp::Machine { name, app_id, app_compose, listeners: dstack_nodes, sealed_env, user_config, placement, os, firmware };
         let (identity, files) = gcp::build(&compose, &machine, &mut dist.warnings)?;
         allowed_os = AllowedOs::of(os, &identity, settings);
         dist.warnings.extend(allowed_os.warning.map(str::to_owned));

@@ -15,6 +15,7 @@ pub mod image;
 pub mod nitro;
 pub mod nodes;
 mod output;
+pub mod secrets;
 pub mod tree;
 
 pub use dist::{App, Dist, IDENTITY_FILE, Inputs, Settings, build};

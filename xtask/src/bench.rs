@@ -12,8 +12,8 @@ use crate::shell::{Shell, seconds};
 use crate::{last_release, setup};
 
 /// The load generator, and the programs that its clusters need.
-const PROGRAMS: [&str; 7] =
-    ["dstack-load", "dstack-bench-cluster", "dstack-kms", "dstack-agent", "dstack-util", "dstack", "dstack-emulator"];
+const PROGRAMS: [&str; 8] =
+    ["dstack-load", "dstack-bench-cluster", "dstack-kms", "dstack-agent", "dstack-util", "dstack", "dstack-emulator", "age-plugin-dstack"];
 /// What `bench peers` needs of another commit. The first is ours, and is copied into its tree.
 const PEER_PROGRAMS: [&str; 3] = ["dstack-bench-cluster", "dstack-kms", "dstack"];
 const BENCH_CLUSTER: &str = "chaos/testkit/src/bin/dstack-bench-cluster.rs";

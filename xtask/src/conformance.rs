@@ -92,7 +92,7 @@ fn beside_cluster(shell: &Shell, python: &Path, options: &[&str], script: &str) 
 const BY_HAND: &str = r#"line=$("$PYTHON" "$WORK/by_hand.py"); test -n "$line"
 same() { other=$("$@"); echo "by hand $other"; test "$other" = "$line"; }
 "#;
-const PYTHON_CHECKS: &str = r#""$PYTHON" "$PY/examiner" --faults
+const PYTHON_CHECKS: &str = r#""$PYTHON" "$PY/examiner" --faults; "$PYTHON" "$PY/sealed_files.py"
 "$PYTHON" "$PY/check.py"; "$PYTHON" "$PY/sdk-0.6/check.py"
 same env PYTHONPATH="$PY/sdk-0.6" "$PYTHON" "$WORK/by_hand.py""#;
 const OTHER_CHECKS: &str = r#"node "$JS/check.mjs"; node "$JS/sdk-0.6/check.mjs"; "$RUST"

@@ -46,6 +46,7 @@ const DEFAULT_TIER: &[Debian] = &[
     row("jq", "jq", "reads JSON in documented commands, which tests run"),
     row("procps", "pgrep", "finds and signals processes in documented commands"),
     row("openssl", "openssl", "an independent judge of certificates"),
+    row("age", "age", "encrypts sealed files as their owners do"),
 ];
 
 const SYSTEM_TIER: &[Debian] = &[

@@ -48,7 +48,7 @@ impl Pairs {
             return Ok(None);
         }
         Ok(match root {
-            RootTag::Prf => None,
+            RootTag::Prf | RootTag::Enc => None,
             RootTag::Ca => Some(Self::Ca(Pairwise::lost(inst, index, members)?)),
             RootTag::Id => Some(Self::Id(Pairwise::lost(inst, index, members)?)),
         })
@@ -142,7 +142,7 @@ impl PairsInUse {
 
     fn of(&self, root: RootTag) -> Option<&Pairs> {
         match root {
-            RootTag::Prf => None,
+            RootTag::Prf | RootTag::Enc => None,
             RootTag::Ca => self.ca.as_ref(),
             RootTag::Id => self.id.as_ref(),
         }
@@ -150,7 +150,7 @@ impl PairsInUse {
 
     fn of_mut(&mut self, root: RootTag) -> Option<&mut Pairs> {
         match root {
-            RootTag::Prf => None,
+            RootTag::Prf | RootTag::Enc => None,
             RootTag::Ca => self.ca.as_mut(),
             RootTag::Id => self.id.as_mut(),
         }

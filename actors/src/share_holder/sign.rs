@@ -85,7 +85,7 @@ impl Serve<EcdsaBegin> for ShareHolder {
         // Pairs move to a new epoch a moment before the share. A run in between would make both ends discard their pair.
         let is_current = |pairs: &&Pairs| pairs.inst() == sharing.inst;
         match sharing.root {
-            RootTag::Prf => Err(other_algorithm()),
+            RootTag::Prf | RootTag::Enc => Err(other_algorithm()),
             RootTag::Ca => {
                 let share = self.ca_share(sharing)?;
                 let CaShare::P256(share) = &*share else { return Err(other_algorithm()) };

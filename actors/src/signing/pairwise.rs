@@ -91,7 +91,7 @@ impl Setups {
             let begun = match (root, ca) {
                 (RootTag::Id, _) => Setup::begin(inst, index, &members).map(|(setup, send)| (Machine::Id(setup), send)),
                 (RootTag::Ca, CaAlgorithm::P256) => Setup::begin(inst, index, &members).map(|(setup, send)| (Machine::Ca(setup), send)),
-                (RootTag::Prf | RootTag::Ca, _) => return,
+                (RootTag::Prf | RootTag::Enc | RootTag::Ca, _) => return,
             };
             match begun {
                 Ok((machine, send)) => {

@@ -62,7 +62,7 @@ impl Subject {
     pub(super) fn algorithm(&self) -> Algorithm {
         match (self.sharing.root, self.ca) {
             (RootTag::Ca, CaAlgorithm::Ed25519) => Algorithm::Frost,
-            (RootTag::Ca | RootTag::Id | RootTag::Prf, _) => Algorithm::Ecdsa,
+            (RootTag::Ca | RootTag::Id | RootTag::Prf | RootTag::Enc, _) => Algorithm::Ecdsa,
         }
     }
 

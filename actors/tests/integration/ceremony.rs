@@ -112,7 +112,7 @@ fn a_node_that_restarts_later_opens_its_sealed_share() {
             holds(member, index).await;
         }
         let files = members.pop().unwrap().kill();
-        assert_eq!(files.count(), 3, "one sealed share of each root");
+        assert_eq!(files.count(), 4, "one sealed share of each root");
         members.push(Member::start(&cluster, &net, 3, Arc::clone(&cluster.machines[2]), files));
         holds(&members[2], 3).await;
         release_agrees(&cluster, &members).await;
@@ -229,7 +229,7 @@ fn a_restart_after_ready_costs_nothing_where_the_share_was_sealed() {
             cluster.log.read(|state| {
                 let row = state.attempt.as_ref()?;
                 let ready = row.messages.iter().filter(|m| m.kind == MessageKind::Ready && m.index == NodeIndex(3)).count();
-                (ready == 3).then_some(())
+                (ready == 4).then_some(())
             })
         })
         .await;

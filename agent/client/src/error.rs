@@ -50,6 +50,9 @@ pub enum ClientError {
     /// A release request needs 1 to 16 key requests without duplicates. The caller is at fault.
     #[error("not a request: {0}")]
     KeyRequests(DecodeError),
+    /// A sealed file is not the expected one, or cannot be read or written.
+    #[error(transparent)]
+    Sealed(#[from] dstack_sealed::SealedError),
     /// A derived key is unusable.
     #[error(transparent)]
     Key(#[from] KeyError),
@@ -92,6 +95,7 @@ impl ClientError {
             Self::NoNode { .. } | Self::NoNodes => "client.no_node",
             Self::Partials { .. } => "client.partials",
             Self::KeyRequests(_) => "client.wishes",
+            Self::Sealed(error) => error.code(),
             Self::Key(_) => "client.key",
             Self::Kcv(_) => "client.kcv",
             Self::Session(_) => "client.session",
@@ -121,6 +125,7 @@ impl ClientError {
             Self::NoNodes
             | Self::Partials { .. }
             | Self::KeyRequests(_)
+            | Self::Sealed(_)
             | Self::Key(_)
             | Self::Kcv(_)
             | Self::Session(_)

@@ -191,6 +191,6 @@ pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
 fn name_of(key_request: &KeyRequest) -> String {
     match key_request.class {
         KeyClass::Custom => format!("custom:{}", String::from_utf8_lossy(&key_request.ctx)),
-        KeyClass::Disk | KeyClass::Env | KeyClass::K256 | KeyClass::P256 => key_request.class.name().to_owned(),
+        KeyClass::Disk | KeyClass::Env | KeyClass::K256 | KeyClass::P256 | KeyClass::File => key_request.class.name().to_owned(),
     }
 }

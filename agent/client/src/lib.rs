@@ -13,9 +13,10 @@
 //! | `discovery`, [`records`] | discovery of further nodes; the signed records that prove their addresses |
 //! | `failover`, `channel`, `session` | hedged requests; connections to nodes; the client's TLS key with its evidence |
 //! | `partials`, [`release`] | collection of partials until they combine; the released keys |
+//! | `sealed_file`, [`sealed`] | opening of the files that owners have sealed for an app |
 //! | [`kcv`] | key check values, stored beside the protected data |
 //! | [`root_ca`], `app_key_signature` | the cluster's root CA certificate; the KMS identity's signature over an app key |
-//! | [`trust`] | trust settings for the evidence of nodes |
+//! | [`trust`], [`collateral`] | trust settings for the evidence of nodes; current collateral from the nodes |
 //! | [`route`] | direct connections, or a CONNECT proxy |
 //! | [`dstack_rpc`] | RPC calls to a node's dstack-compatible listener |
 //! | [`guest_key`], [`guest_token`] | key derivation and bearer tokens that the guest agent shares with the boot |
@@ -27,6 +28,7 @@ mod app_key_signature;
 mod backoff;
 mod channel;
 pub mod client;
+pub mod collateral;
 mod discovery;
 pub mod dstack_rpc;
 pub mod error;
@@ -43,6 +45,7 @@ pub mod release;
 mod renewal;
 pub mod root_ca;
 pub mod route;
+mod sealed_file;
 mod session;
 mod settings;
 mod succession;
@@ -50,6 +53,7 @@ pub mod trust;
 pub mod url;
 
 pub use client::{EvidenceOf, KmsClient};
+pub use dstack_sealed as sealed;
 pub use dstack_threshold::keys::{KeyCheckValue, TypedKey, sealed_env_key};
 pub use error::{BadPartial, ClientError, NodeFault};
 pub use kcv::{KcvError, KcvStore};

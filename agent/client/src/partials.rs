@@ -9,8 +9,10 @@ use std::collections::BTreeMap;
 use dstack_audit::{AuditError, CommittedIntent, VouchedHead};
 use dstack_protocol::NodeIndex;
 use dstack_protocol::release::{Out, ReleaseRequest};
+use dstack_sealed::SealedError;
 use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial};
 use dstack_threshold::combine::{AnswerGroup, CombineError, Combined, Combiner};
+use dstack_threshold::decryption::VerifiedKey;
 use dstack_threshold::keys::{TypedKey, derive};
 use dstack_threshold::prf::Batch;
 
@@ -42,9 +44,14 @@ pub(crate) enum Collected {
 impl<'a> Collector<'a> {
     pub(crate) fn new(request: &'a ReleaseRequest, recipient: &'a RecipientKey, pin: &Pin) -> Result<Self, ClientError> {
         let failed = |source| ClientError::Partials { bad: Vec::new(), source };
-        // The request was encoded and decoded before, so it has 1 to 16 key requests.
-        let batch = Batch::of_request(request).map_err(|_| failed(CombineError::TooFew { have: 0, need: 0, culprits: Vec::new() }))?;
-        let combiner = Combiner::new(batch, pin.generation, &pin.pk_prf).map_err(failed)?;
+        let combiner = match request.wrapped_key() {
+            Some(wrapped) => VerifiedKey::verify(&wrapped).map_err(SealedError::from)?.into_combiner(),
+            // The request was encoded and decoded before, so it has 1 to 16 key requests.
+            None => Batch::of_request(request)
+                .map_err(|_| CombineError::TooFew { have: 0, need: 0, culprits: Vec::new() })
+                .and_then(|batch| Combiner::new(batch, pin.generation, &pin.pk_prf)),
+        };
+        let combiner = combiner.map_err(failed)?;
         Ok(Self { request, req_hash: request.req_hash(), recipient, combiner, bad: BTreeMap::new() })
     }
 

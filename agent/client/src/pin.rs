@@ -161,6 +161,9 @@ struct RawPin {
     ca_pub: String,
     #[serde(default)]
     id_pub: String,
+    /// Only owners of files need it, but people copy the whole pin.
+    #[serde(default, rename = "pk_enc")]
+    _pk_enc: String,
 }
 
 impl Pin {

@@ -139,7 +139,15 @@ impl Trust {
     /// # Errors
     /// [`TrustError`].
     pub fn verifier_with(&self, records: Option<&Records>) -> Result<Arc<AttestVerifier>, TrustError> {
-        let (material, measurements) = (self.material()?, self.measurements()?);
+        self.verifier_from(self.material()?, records)
+    }
+
+    /// As [`Self::verifier_with`], for the result of [`Self::material`] after [`crate::collateral::renew`].
+    ///
+    /// # Errors
+    /// [`TrustError`].
+    pub fn verifier_from(&self, material: TrustMaterial, records: Option<&Records>) -> Result<Arc<AttestVerifier>, TrustError> {
+        let measurements = self.measurements()?;
         let records = records.filter(|_| self.node_measurements.iter().any(|text| text == OF_OPERATORS)).cloned();
         Ok(if self.node_measurements.is_empty() {
             verifier_of(material, measurements)

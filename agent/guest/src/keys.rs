@@ -50,7 +50,7 @@ impl AppKeys {
                 KeyClass::K256 => &mut keys.k256,
                 KeyClass::P256 => &mut keys.p256,
                 // Not fetched at start: applications name their paths later.
-                KeyClass::Custom => continue,
+                KeyClass::Custom | KeyClass::File => continue,
             };
             *place = Some(locked(key.into_bytes()));
         }

@@ -21,6 +21,7 @@ mod protocol;
 mod prpc;
 mod raft;
 mod ratls;
+mod sealed;
 mod segments;
 mod share_file;
 mod sign;
@@ -49,6 +50,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "certificates", run: certificates::run },
     Target { name: "boot", run: boot::run },
     Target { name: "chain", run: chain::run },
+    Target { name: "sealed", run: sealed::run },
 ];
 
 /// Runs the target of that name.

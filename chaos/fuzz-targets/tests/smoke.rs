@@ -151,4 +151,5 @@ smoke! {
     certificates: 4_000,
     boot: 4_000,
     chain: 4_000,
+    sealed: 2_000,
 }

@@ -52,6 +52,7 @@ struct State {
     pk_prf: Option<String>,
     ca_pub: Option<String>,
     id_pub: Option<String>,
+    pk_enc: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -102,14 +103,17 @@ impl Status {
 
     /// An event for each root in force.
     pub(crate) fn roots(&self, node: Seat, holders: &BTreeSet<NodeIndex>) -> Vec<Event> {
-        let State { t, epoch, pk_prf, ca_pub, id_pub, .. } = &self.state;
+        let State { t, epoch, pk_prf, ca_pub, id_pub, pk_enc, .. } = &self.state;
         let event = |(root, key): (RootTag, &Option<String>)| {
             let public_key = hex::decode(key.as_ref()?).ok()?;
             // The harness never replaces the roots.
             let generation = Generation(0);
             Some(Event::Root { node, generation, root, epoch: Epoch(*epoch), threshold: *t, public_key, holders: holders.clone() })
         };
-        [(RootTag::Prf, pk_prf), (RootTag::Ca, ca_pub), (RootTag::Id, id_pub)].into_iter().filter_map(event).collect()
+        [(RootTag::Prf, pk_prf), (RootTag::Ca, ca_pub), (RootTag::Id, id_pub), (RootTag::Enc, pk_enc)]
+            .into_iter()
+            .filter_map(event)
+            .collect()
     }
 }
 

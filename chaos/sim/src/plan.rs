@@ -7,6 +7,8 @@ use dstack_protocol::{RootTag, Seat};
 
 use crate::random::{between, chance, pick};
 
+const WITHOUT_ECDSA: &[RootTag] = &[RootTag::Prf, RootTag::Ca, RootTag::Enc];
+
 /// World `lifecycle` begins at this seed, so that the lower ones keep the runs that the planted bugs and past failures refer to.
 pub(crate) const LIFECYCLE_FROM: u64 = 1_000_000_000;
 
@@ -84,7 +86,7 @@ impl Plan {
         }
         let (reserve, rotates) = pick(&[(3, false), (0, true), (3, true)]);
         // Each newcomer would cost more ECDSA setups, and the attacks assume the founders and generation 0.
-        let roots = if reserve > 0 { &plan.roots[..plan.roots.len().min(2)] } else { plan.roots };
+        let roots = if reserve > 0 && plan.roots.contains(&RootTag::Id) { WITHOUT_ECDSA } else { plan.roots };
         Self { nodes: plan.nodes.min(5), reserve, roots, rotates, liar: None, ..plan }
     }
 
@@ -98,7 +100,7 @@ impl Plan {
                 false => &[],
                 // The pairwise setups of threshold ECDSA take as long as several whole runs.
                 true if nodes == 3 && chance(3) => &RootTag::ALL,
-                true if chance(25) => &[RootTag::Prf, RootTag::Ca],
+                true if chance(25) => WITHOUT_ECDSA,
                 true => &[RootTag::Prf],
             },
             rotates: false,

@@ -2,6 +2,7 @@
 
 use dstack_protocol::command::Command;
 use dstack_protocol::governance::{ActionKind, Object};
+use dstack_protocol::state::State;
 use dstack_protocol::{AppId, Generation, RootTag, Seat};
 use dstack_rules::{Answer, Event};
 use futures::future::join_all;
@@ -10,7 +11,7 @@ use tokio::task::spawn_local;
 use crate::cell::SyncCell;
 use crate::clients::{self, APPS};
 use crate::executor::{self, Process, sleep, until};
-use crate::guest::Guest;
+use crate::guest::{ClientRequest, Guest};
 use crate::injection::keeps_down;
 use crate::random::{self, between, chance, pick, shuffled};
 use crate::world::World;
@@ -83,6 +84,10 @@ async fn operate(world: World, guests: &[Guest], kind: u64) {
             join_all(request.iter().map(|request| clients::release(world, &seats[1..2], request))).await;
         }
         2 => drop(clients::read(world, seat, chance(50).then_some(APPS[app])).await),
+        // Some of these files are sealed for the other app, and must not open.
+        3..=4 if let Some(request) = guests.get(app).and_then(|guest| file_request(world, seat, guest, true)) => {
+            drop(clients::release(world, &seats[..2], &request).await)
+        }
         3..=5 if let Some(request) = request(app) => drop(clients::release(world, &seats[..2], &request).await),
         6..=7 if let Some(guest) = guests.get(app) => {
             drop(clients::release_legacy_of(world, seat, guest, generation(world, seat, guest.app)).await)
@@ -94,6 +99,18 @@ async fn operate(world: World, guests: &[Guest], kind: u64) {
             }
         }
     }
+}
+
+/// A request for a file of the oldest generation that serves, if that has root `enc`. It stays the oldest after the apps have moved.
+fn file_request(world: World, seat: Seat, guest: &Guest, may_be_foreign: bool) -> Option<ClientRequest> {
+    let oldest = |state: &State| {
+        let serves = |generation: &Generation| !state.is_destroyed(*generation);
+        let generation = Some(state.oldest_generation()).filter(serves).unwrap_or(state.newest_generation());
+        Some((generation, state.root_key(generation, RootTag::Enc)?.try_into().ok()?))
+    };
+    let root = world.node(seat)?.read(oldest).ok()??;
+    let app = if may_be_foreign && chance(25) { pick(&APPS) } else { guest.app };
+    Some(guest.file_request(app, root, clients::beacon(world, seat)?))
 }
 
 /// The generation of the app, as the node knows it.
@@ -142,5 +159,8 @@ async fn probe(world: World, seat: Seat, guest: Option<&Guest>) {
         let generation = || current_generation(world, seat, guest.app);
         clients::release_legacy_of(world, seat, guest, generation()).await;
         clients::release(world, &[seat], &guest.request_of(generation(), clients::beacon(world, seat).unwrap_or_default())).await;
+        if let Some(request) = file_request(world, seat, guest, false) {
+            clients::release(world, &[seat], &request).await;
+        }
     }
 }

@@ -213,6 +213,14 @@ impl RpcClient {
         within(target, async { self.open(stream, target).await?.ask(target, request).await }).await
     }
 
+    /// Fetches the public document at the target's path over an open stream.
+    pub async fn get_over<S>(&self, stream: S, target: RpcTarget<'_>, bytes_max: usize) -> Result<Vec<u8>, RpcCallError>
+    where
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
+        within(target, async { self.open(stream, target).await?.send(target, Method::GET, target.path, Vec::new(), bytes_max).await }).await
+    }
+
     /// Connects over TCP for a sequence of calls.
     pub async fn connect(&self, address: SocketAddr, target: RpcTarget<'_>) -> Result<RpcConnection, RpcCallError> {
         within(target, async { self.open(tcp(address, target).await?, target).await }).await
@@ -247,21 +255,35 @@ impl RpcConnection {
     }
 
     async fn ask<Q: Rpc, A: Rpc>(&mut self, target: RpcTarget<'_>, request: &Q) -> Result<A, RpcCallError> {
-        let RpcTarget { host, port, path, method, .. } = target;
+        let RpcTarget { host, path, method, .. } = target;
+        let body =
+            self.send(target, Method::POST, &format!("{path}/{method}?json"), Codec::Json.encode(request).body, ANSWER_BYTES_MAX).await?;
+        Codec::Json.decode("", &body).map_err(|error| RpcCallError::Answer { host: host.to_owned(), method, reason: error.to_string() })
+    }
+
+    async fn send(
+        &mut self,
+        target: RpcTarget<'_>,
+        verb: Method,
+        uri: &str,
+        body: Vec<u8>,
+        bytes_max: usize,
+    ) -> Result<Vec<u8>, RpcCallError> {
+        let RpcTarget { host, port, method, .. } = target;
         let setup = |reason: String| RpcCallError::Setup { host: host.to_owned(), reason };
-        let body = Full::new(Bytes::from(Codec::Json.encode(request).body));
+        let body = Full::new(Bytes::from(body));
         let authority = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-        let request = Request::builder().method(Method::POST).uri(format!("{path}/{method}?json")).header(HOST, authority).body(body);
+        let request = Request::builder().method(verb).uri(uri).header(HOST, authority).body(body);
         let request = request.map_err(|error| setup(error.to_string()))?;
         let response = self.requests.send(request).await.map_err(|error| unreachable(target, &error))?;
         let status = response.status().as_u16();
         let answer = |reason: String| RpcCallError::Answer { host: host.to_owned(), method, reason };
-        let body = read_body(response.into_body(), ANSWER_BYTES_MAX).await.map_err(|error| answer(error.to_string()))?;
+        let body = read_body(response.into_body(), bytes_max).await.map_err(|error| answer(error.to_string()))?;
         if status != 200 {
             let answer = String::from_utf8_lossy(&body).chars().filter(|shown| !shown.is_control()).take(ECHO_CHARS_MAX).collect();
             return Err(RpcCallError::Refused { host: host.to_owned(), method, status, answer });
         }
-        Codec::Json.decode("", &body).map_err(|error| answer(error.to_string()))
+        Ok(body.into())
     }
 }
 

@@ -13,13 +13,13 @@ use std::collections::BTreeSet;
 use dstack_protocol::codec::Writer;
 use dstack_protocol::log::Head;
 use dstack_protocol::state::State;
-use dstack_protocol::{ClusterId, NodeIndex, Refusal, Wire as _, wire_layout};
+use dstack_protocol::{ClusterId, NodeIndex, Refusal, RootTag, Wire as _, wire_layout};
 use dstack_threshold::possession::{self, ShareProof};
 
 use crate::memory::{Guard, Scope, Sharings};
 
-/// Bytes of the proofs for three roots in each of two generations.
-const PROOFS_BYTES_MAX: usize = 6 * size_of::<ShareProof>();
+/// Bytes of the proofs for all roots in each of two generations.
+const PROOFS_BYTES_MAX: usize = 2 * RootTag::ALL.len() * size_of::<ShareProof>();
 
 /// A place in one history of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,6 +13,7 @@ use dstack_protocol::release::{KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::state::State;
 use dstack_protocol::{AppId, Generation, Platform, Refusal, RefusalCode, RootTag, UnixMillis};
 
+use crate::file_label;
 use crate::key_provider::{self, boot_ca_generation};
 
 /// The properties of a verified identity that the decision uses.
@@ -364,7 +365,11 @@ fn check(facts: &Facts, request: &ReleaseRequest, rules: Rules<'_>) -> Result<Tc
     key_provider::check(facts, &request.cluster_id, rules.root_ca)?;
     check_app_epoch(facts, policy, request)?;
     check_gpu(&facts.gpu, &policy.gpu, request)?;
-    request.key_requests.iter().try_for_each(|key_request| check_key_request(facts, policy, key_request))?;
+    match request.wrapped_key() {
+        Some(wrapped) if request.key_requests.len() == 1 => file_label::check(&wrapped.label, facts, request, &rules)?,
+        // No policy lists class file, so this also refuses a file that does not stand alone.
+        _ => request.key_requests.iter().try_for_each(|key_request| check_key_request(facts, policy, key_request))?,
+    }
     // Last, so that the webhook is never asked about a guest that another rule refuses.
     if policy.ask_authority {
         let missing = || {
@@ -508,12 +513,12 @@ fn check_key_request(facts: &Facts, policy: &AppPolicy, key_request: &KeyRequest
                 return Err(Refusal::new(RefusalCode::PathNotAllowed, format!("{} path rules", policy.paths.len()), path));
             }
         }
-        KeyClass::Env | KeyClass::K256 | KeyClass::P256 => {}
+        KeyClass::Env | KeyClass::K256 | KeyClass::P256 | KeyClass::File => {}
     }
     Ok(())
 }
 
-fn listed(hashes: &[[u8; 32]]) -> String {
+pub(crate) fn listed(hashes: &[[u8; 32]]) -> String {
     let shown: Vec<String> = hashes.iter().take(3).map(hex::encode).collect();
     let more = hashes.len().saturating_sub(3);
     let tail = if more > 0 { format!(" and {more} more") } else { String::new() };

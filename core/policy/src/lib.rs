@@ -6,6 +6,7 @@
 
 mod decide;
 pub mod directory;
+mod file_label;
 pub mod governance;
 mod key_provider;
 pub mod node_revocation;

@@ -21,7 +21,7 @@ pub enum CaAlgorithm {
     Ed25519 = 1,
     /// Threshold ECDSA over P-256.
     P256 = 2,
-    /// The cluster signs nothing: it has neither root `ca` nor root `id`, and only derives keys.
+    /// The cluster signs nothing: it has neither root `ca` nor root `id`, and only derives keys and opens files.
     None = 3,
 }
 
@@ -145,12 +145,12 @@ impl Genesis {
         self.n >= 3
     }
 
-    /// The roots of each generation, in a cluster that [has roots](Self::has_roots).
+    /// The roots of each generation, in a cluster that [has roots](Self::has_roots). A generation that an earlier release made lacks `enc`.
     #[must_use]
     pub fn roots(&self) -> &'static [RootTag] {
         match self.ca_algorithm {
             CaAlgorithm::Ed25519 | CaAlgorithm::P256 => &RootTag::ALL,
-            CaAlgorithm::None => &[RootTag::Prf],
+            CaAlgorithm::None => &[RootTag::Prf, RootTag::Enc],
         }
     }
 
@@ -162,7 +162,7 @@ impl Genesis {
         if self.roots().contains(&root) {
             return Ok(());
         }
-        Err(Refusal::new(RefusalCode::RootNotPlanned, format!("a cluster with root `{}`", root.name()), "one with root `prf` alone"))
+        Err(Refusal::new(RefusalCode::RootNotPlanned, format!("a cluster with root `{}`", root.name()), "one that signs nothing"))
     }
 
     /// Number of signatures that a cosigned tree head needs: `⌊(N+f)/2⌋+1` of `N` signers.

@@ -258,7 +258,7 @@ enum_names! {
 }
 enum_bytes!(TcbStatus as "tcb_status", else "unknown status");
 
-/// One of the three root secrets (threshold.md §0).
+/// One of the root secrets (threshold.md §0).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum RootTag {
@@ -268,6 +268,8 @@ pub enum RootTag {
     Ca = 2,
     /// KMS identity, secp256k1.
     Id = 3,
+    /// Decryption of sealed files, ristretto255.
+    Enc = 4,
 }
 
 enum_names! {
@@ -275,5 +277,6 @@ enum_names! {
     Prf => "prf",
     Ca => "ca",
     Id => "id",
+    Enc => "enc",
 }
 enum_bytes!(RootTag as "root_tag", else "unknown root");

@@ -31,6 +31,7 @@ pub mod command;
 pub mod custodians;
 mod enums;
 pub mod env;
+pub mod file;
 pub mod forming;
 pub mod generation;
 pub mod genesis;

@@ -40,6 +40,8 @@ pub const COLLATERALS_KEPT_MAX: usize = 8;
 pub const TCB_DATES_MAX: usize = 64;
 /// Governance action, bytes.
 pub const ACTION_BYTES_MAX: usize = 64 * 1024;
+/// Names of sealed files for which one policy has a minimum version.
+pub const POLICY_FILES_MAX: usize = 128;
 /// App policy, bytes.
 pub const POLICY_BYTES_MAX: usize = 48 * 1024;
 /// Hashes in one list of a policy.

@@ -2,11 +2,14 @@
 //!
 //! Owns: the layout and its consistency rules. Never: authorizes a request (crate `policy` does).
 
+use std::collections::BTreeMap;
+
 use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, text};
+use crate::file::read_name;
 use crate::ids::{Platform, TcbStatus};
 use crate::limits::{
-    ADVISORY_BYTES_MAX, PATH_BYTES_MAX, POLICY_ADVISORIES_MAX, POLICY_BYTES_MAX, POLICY_HASHES_MAX, POLICY_PATHS_MAX, SESSION_MS_MAX,
-    TCB_GRACE_S_MAX,
+    ADVISORY_BYTES_MAX, PATH_BYTES_MAX, POLICY_ADVISORIES_MAX, POLICY_BYTES_MAX, POLICY_FILES_MAX, POLICY_HASHES_MAX, POLICY_PATHS_MAX,
+    SESSION_MS_MAX, TCB_GRACE_S_MAX,
 };
 use crate::release::KeyClass;
 
@@ -66,8 +69,9 @@ impl Rate {
 /// version 4: as version 2, whose additions may be at their defaults then: ‖ ask_authority(1) ‖ count(1) ‖ { boot_only class(1) }*
 /// version 5: as version 4, whose additions may be at their defaults then: ‖ count(2) ‖ { gpu_policy_hash(32) }* ‖ gpus_min(1)
 /// version 6: as version 5, whose additions may be at their defaults then: ‖ min_firmware_svn(4) ‖ accept_unmeasured_arguments(1)
+/// version 7: as version 6, whose additions may be at their defaults then: ‖ count(1) ‖ { lp(file name) ‖ min_version(8) }*
 /// ```
-/// A policy with rules for Google Cloud is version 6, and any other with GPU rules is version 5.
+/// A policy with minimum versions of files is version 7. Any other with rules for Google Cloud is version 6, and any other with GPU rules is version 5.
 /// Any other is version 4 exactly when it has boot-only classes, else version 3 exactly when the authority is asked, else version 2 exactly
 /// when one of its additions is not at its default, so that each policy has one encoding and those of older versions keep their hash. Lists
 /// ascend. `os_image` is SHA-256(MRTD ‖ RTMR0 ‖ RTMR1 ‖ RTMR2) on TDX and SHA-256(PCR0 ‖ PCR1 ‖ PCR2) on Nitro.
@@ -85,7 +89,7 @@ pub struct AppPolicy {
     pub os_images: Vec<[u8; 32]>,
     /// TCB statuses allowed where the platform has one.
     pub tcb_allowed: Vec<TcbStatus>,
-    /// Key classes allowed.
+    /// Classes of derived keys allowed. Sealed files need no entry, because their owners name the app.
     pub classes: Vec<KeyClass>,
     /// Paths allowed for class `custom`.
     pub paths: Vec<PathRule>,
@@ -103,6 +107,8 @@ pub struct AppPolicy {
     pub boot_only: Vec<KeyClass>,
     /// Requirements on the guest's GPUs.
     pub gpu: GpuRules,
+    /// By name, the oldest version of a sealed file that still opens. Raising it completes the rotation of a secret.
+    pub min_file_versions: BTreeMap<String, u64>,
 }
 
 /// Requirements on the GPU events of a guest's boot (ADR 0050). The default requires nothing.
@@ -207,6 +213,9 @@ impl AppPolicy {
         if self.classes.is_empty() {
             return field("classes", "at least one key class");
         }
+        if self.classes.contains(&KeyClass::File) {
+            return field("classes", "only classes of derived keys; an app opens the files that are sealed for it");
+        }
         if self.tcb_allowed.iter().any(|s| matches!(s, TcbStatus::Revoked | TcbStatus::None)) {
             return field("tcb_allowed", "neither revoked nor none can be allowed");
         }
@@ -266,6 +275,7 @@ impl Wire for AppPolicy {
 
     fn write(&self, w: &mut Writer) {
         let version = match (self.boot_only.is_empty(), self.ask_authority, self.tcb == TcbRules::default()) {
+            _ if !self.min_file_versions.is_empty() => 7,
             _ if self.tcb.gcp != GcpRules::default() => 6,
             _ if self.gpu != GpuRules::default() => 5,
             (false, _, _) => 4,
@@ -312,12 +322,16 @@ impl Wire for AppPolicy {
         if version > 5 {
             w.u32(self.tcb.gcp.min_firmware_svn).u8(u8::from(self.tcb.gcp.accept_unmeasured_arguments));
         }
+        if version > 6 {
+            w.count1(self.min_file_versions.len());
+            self.min_file_versions.iter().for_each(|(name, min)| _ = w.lp(name.as_bytes()).u64(*min));
+        }
     }
 
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         r.label("DKMS-V1-APPPOL")?;
         let version = match r.u8("version")? {
-            version @ 1..=6 => version,
+            version @ 1..=7 => version,
             got => return Err(DecodeError::Version { format: "DKMS-V1-APPPOL", got }),
         };
         let name = text("name", r.lp("name", 64)?)?;
@@ -354,6 +368,7 @@ impl Wire for AppPolicy {
             ask_authority: version == 3,
             boot_only: Vec::new(),
             gpu: GpuRules::default(),
+            min_file_versions: BTreeMap::new(),
         };
         if version > 3 {
             policy.ask_authority = r.flag("ask_authority")?;
@@ -373,9 +388,18 @@ impl Wire for AppPolicy {
                 min_firmware_svn: r.u32("min_firmware_svn")?,
                 accept_unmeasured_arguments: r.flag("accept_unmeasured_arguments")?,
             };
-            if policy.tcb.gcp == GcpRules::default() {
+            if version == 6 && policy.tcb.gcp == GcpRules::default() {
                 return Err(DecodeError::Field { field: "version", reason: "at most 5 without rules for Google Cloud" });
             }
+        }
+        if version > 6 {
+            let count = r.count1("min_file_versions", POLICY_FILES_MAX)?;
+            let rows = r.list("min_file_versions", count, 11, |r| Ok((read_name(r)?, r.u64("min_version")?)))?;
+            ascending("min_file_versions", rows.iter().map(|(name, _)| name))?;
+            if rows.is_empty() {
+                return Err(DecodeError::Field { field: "version", reason: "at most 6 without minimum versions of files" });
+            }
+            policy.min_file_versions = rows.into_iter().collect();
         }
         if version == 2 && policy.tcb == TcbRules::default() {
             return Err(DecodeError::Field { field: "version", reason: "1 where version 2 adds nothing" });

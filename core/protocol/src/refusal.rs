@@ -173,7 +173,7 @@ codes! {
     135 SignRun "SIGN_RUN" true "a signing run names exactly t holders of the epoch in force, among them the node that is asked, and a number not used before" "nothing: the coordinator tries again with other signers or another number";
     136 SignerExpelled "SIGNER_EXPELLED" true "no run with a signer that cheated in the oblivious transfer" "see the log for who was named; restart the node that named it only after that node was replaced";
     137 HostNotGranted "HOST_NOT_GRANTED" false "a node's server certificate names the hosts that the genesis document or the operators gave its seat" "name one of them in [dstack] hosts, or operators grant the host: `dstack policy seat-hosts`";
-    138 RootNotPlanned "ROOT_NOT_PLANNED" false "a cluster whose genesis document has no CA algorithm derives keys, and signs nothing" "do without the signature or certificate, or form a new cluster whose plan names a `ca_algorithm`";
+    138 RootNotPlanned "ROOT_NOT_PLANNED" false "a cluster whose genesis document has no CA algorithm signs nothing, and a generation of an earlier release opens no files" "do without the signature or certificate, or form a new cluster whose plan names a `ca_algorithm`";
     140 AuthorityDenied "AUTHORITY_DENIED" false "where the policy says so, the authority of each node, a webhook or a contract, allows the guest" "register the app, its compose hash, device or OS image with the authority; the guest gets its reason, and `dstack chain explain` shows that of a contract";
     141 AuthorityUnavailable "AUTHORITY_UNAVAILABLE" true "no answer of the authority is a no" "bring the authority back, see its state in `dstack cluster status`; a yes given before holds until its lease ends";
     142 AuthorityMissing "AUTHORITY_MISSING" true "a node asks its own authority, never another node's" "configure [authority] on every node, or propose a policy that asks none; ask another node";
@@ -201,6 +201,11 @@ codes! {
     201 GenerationAhead "GENERATION_AHEAD" false "an app gets keys of a new generation only after the operators have moved it there" "ask for the app's generation, or have the operators run `dstack generation move`";
     202 GenerationOrder "GENERATION_ORDER" false "a generation is begun, backed up and moved to, and only then is the one before it destroyed" "do the step that the refusal expects; `dstack generation list` shows the progress";
     203 GenerationBehind "GENERATION_BEHIND" true "a guest that follows generations does not boot on an older one than its app's" "nothing: the guest asks the nodes again; if it lasts, check the URLs that its host gives it";
+    210 FileInvalid "FILE_INVALID" false "the key of a sealed file carries a proof that binds it to its label" "get an unaltered copy of the file from its owner";
+    211 FileOtherRoot "FILE_OTHER_ROOT" false "a sealed file opens under the root `enc` that its label names" "have the owner seal it again with this cluster's pin; `dstack secret inspect` shows the label";
+    212 FileOtherCode "FILE_OTHER_CODE" false "a sealed file opens for the app, compose hashes and OS images that its owner named" "have the owner seal it for this code; no policy can widen a label";
+    213 FileExpired "FILE_EXPIRED" false "a sealed file opens until the time that its owner named" "have the owner seal it again";
+    214 FileTooOld "FILE_TOO_OLD" false "the app's policy sets a minimum version for this name" "give the guest the current file; its host may be presenting an old one";
 }
 
 impl RefusalCode {

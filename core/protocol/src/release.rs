@@ -9,6 +9,7 @@ use crate::authorization::{LaunchTicket, TICKET_BYTES_MAX};
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
 use crate::enum_names;
 use crate::enums::enum_bytes;
+use crate::file::WrappedKey;
 use crate::generation::{read_tag, write_tag};
 use crate::ids::{AppId, ClusterId, Epoch, Generation, NodeIndex};
 use crate::limits::{EVIDENCE_BYTES_MAX, KEY_REQUESTS_MAX, PATH_BYTES_MAX, RELEASE_REQUEST_BYTES_MAX, SPKI_BYTES_MAX};
@@ -29,6 +30,8 @@ pub enum KeyClass {
     Custom = 4,
     /// P-256 key of the app CA.
     P256 = 5,
+    /// The key that opens one sealed file. It comes from root `enc`, and all others from root `prf`.
+    File = 6,
 }
 
 enum_names! {
@@ -38,15 +41,21 @@ enum_names! {
     K256 => "k256",
     Custom => "custom",
     P256 => "p256",
+    File => "file",
 }
 enum_bytes!(KeyClass as "class", else "reserved key class");
+
+impl KeyClass {
+    /// The classes of derived keys, which policies list and app epochs rotate.
+    pub const DERIVED: [Self; 5] = [Self::Disk, Self::Env, Self::K256, Self::Custom, Self::P256];
+}
 
 /// One requested key of the app that the [`ReleaseRequest`] names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyRequest {
     /// Kind of key.
     pub class: KeyClass,
-    /// Instance id (disk), path (custom), else empty.
+    /// Instance id (disk), path (custom), [`WrappedKey`] (file), else empty.
     pub ctx: Vec<u8>,
     /// The number of rotations of the app's keys. All keys of one request have the same.
     pub app_epoch: u32,
@@ -56,18 +65,30 @@ impl KeyRequest {
     /// Creates a key request of app epoch 0.
     ///
     /// # Errors
-    /// [`DecodeError::Field`] unless `ctx` fits the class: 0 or 20 bytes for disk, 1 to 1024 bytes of UTF-8 for custom, else empty.
+    /// [`DecodeError::Field`] unless `ctx` fits the class: 0 or 20 bytes for disk, 1 to 1024 bytes of UTF-8 for custom, a
+    /// [`WrappedKey`] for file, else empty.
     pub fn new(class: KeyClass, ctx: Vec<u8>) -> Result<Self, DecodeError> {
         let right = match class {
             KeyClass::Disk => ctx.is_empty() || ctx.len() == 20,
             KeyClass::Custom => !ctx.is_empty() && ctx.len() <= PATH_BYTES_MAX && std::str::from_utf8(&ctx).is_ok(),
             KeyClass::Env | KeyClass::K256 | KeyClass::P256 => ctx.is_empty(),
+            KeyClass::File => WrappedKey::decode(&ctx).map(|_| true)?,
         };
         if right {
             Ok(Self { class, ctx, app_epoch: 0 })
         } else {
             Err(DecodeError::Field { field: "ctx", reason: "does not fit the key class" })
         }
+    }
+
+    /// The request for the key of a sealed file.
+    pub fn for_file(wrapped: &WrappedKey) -> Self {
+        Self { class: KeyClass::File, ctx: wrapped.encode(), app_epoch: 0 }
+    }
+
+    /// The wrapped key in a request of class file; `None` for a derived key.
+    pub fn wrapped_key(&self) -> Option<WrappedKey> {
+        (self.class == KeyClass::File).then(|| WrappedKey::decode(&self.ctx).ok())?
     }
 
     /// `lp(ctx)`, and `app_epoch(4)` unless that is 0.
@@ -168,7 +189,7 @@ pub struct ReleaseRequest {
     pub nonce: [u8; 32],
     /// The app that all requested keys belong to.
     pub app_id: AppId,
-    /// 1 to 16 key requests, without duplicates.
+    /// 1 to 16 key requests, without duplicates. One of class file stands alone, because a partial is made with one share.
     pub key_requests: Vec<KeyRequest>,
 }
 
@@ -181,6 +202,11 @@ impl ReleaseRequest {
     #[must_use]
     pub fn req_hash(&self) -> [u8; 32] {
         sha256(&[&self.encode()])
+    }
+
+    /// The wrapped key, if this request opens a sealed file.
+    pub fn wrapped_key(&self) -> Option<WrappedKey> {
+        self.key_requests.iter().find_map(KeyRequest::wrapped_key)
     }
 
     /// The app epoch of all requested keys.
@@ -242,10 +268,10 @@ impl Wire for ReleaseRequest {
             return Err(DecodeError::Field { field: "key requests", reason: "1 to 16 key requests" });
         }
         let rows = r.list("key requests", count, 25, |r| {
-            let (class, app_epoch) = read_tag("class", r, &KeyClass::ALL.map(KeyClass::byte))?;
+            let (class, app_epoch) = read_tag("class", r, &KeyClass::DERIVED.map(KeyClass::byte))?;
             let class = KeyClass::read(&mut Reader::new(&[class]))?;
             let app: [u8; 20] = r.lp("app_id", 20)?.try_into().map_err(|_| DecodeError::Field { field: "app_id", reason: "20 bytes" })?;
-            let ctx = r.lp("ctx", PATH_BYTES_MAX)?.to_vec();
+            let ctx = r.lp("ctx", if class == KeyClass::File { WrappedKey::BYTES_MAX } else { PATH_BYTES_MAX })?.to_vec();
             Ok((AppId(app), KeyRequest { app_epoch, ..KeyRequest::new(class, ctx)? }))
         })?;
         let Some((app_id, first)) = rows.first() else {
@@ -253,6 +279,9 @@ impl Wire for ReleaseRequest {
         };
         if rows.iter().any(|(_, key_request)| key_request.app_epoch != first.app_epoch) {
             return Err(DecodeError::Field { field: "app_epoch", reason: "one app epoch for all key requests" });
+        }
+        if rows.len() > 1 && rows.iter().any(|(_, key_request)| key_request.class == KeyClass::File) {
+            return Err(DecodeError::Field { field: "key requests", reason: "the key of a file is requested alone" });
         }
         let app_id = *app_id;
         if rows.iter().any(|(app, _)| *app != app_id) {

@@ -26,6 +26,8 @@ impl Format {
     pub const SIGNED_VERSIONS: Self = Self(4);
     /// The state counts the unerased shares of each past epoch.
     pub const OLD_SHARES: Self = Self(5);
+    /// The same format. A new generation has root `enc`, and a policy may have minimum versions of files.
+    pub const SEALED_FILES: Self = Self::OLD_SHARES;
     /// The format of a new or recovered cluster, and the oldest in which this build takes part. Older states are read only from backups.
     pub const FOUNDING: Self = Self::SIGNED_VERSIONS;
     /// The newest format that this build knows.

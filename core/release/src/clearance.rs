@@ -8,11 +8,13 @@ use std::sync::Arc;
 
 use dstack_attest::VerifiedIdentity;
 use dstack_policy::{Facts, Grant, Permit, Rules, decide, decide_env, not_revoked, still_allowed};
+use dstack_protocol::file::{Label, WrappedKey};
 use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, CHECKPOINT_EVERY_LEAVES, CLOCK_SKEW_MS_MAX, INTENT_ROW_MS_MAX};
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::release::{Ask, Go, Mode, ReleaseRequest};
 use dstack_protocol::state::{IntentRow, State};
-use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, UnixMillis, Wire};
+use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, RootTag, UnixMillis, Wire};
+use dstack_threshold::decryption::VerifiedKey;
 
 use crate::env_attempt;
 use crate::legacy::{check_binding, check_sighting, first_sighting};
@@ -113,6 +115,8 @@ pub fn precheck(
         check_sighting(seen, state.log_time)?;
     }
     check_generation(request, identity, state)?;
+    // The share holder verifies this again. Here it keeps an altered file out of the log.
+    request.wrapped_key().as_ref().map(verify_file_key).transpose()?;
     let rules = Rules::of(state, &policy, policy_hash, identity, view.permit);
     decide_by_mode(&authenticated, identity, rules, view)?;
     Ok(authenticated)
@@ -196,8 +200,32 @@ pub fn check_policy(state: &State, identity: &VerifiedIdentity, request: &Releas
     decide(identity, request, Rules::of(state, &policy, policy_hash, Some(identity), permit)).map(drop)
 }
 
+/// Verifies the proof that binds the key of a sealed file to its label.
+///
+/// # Errors
+/// [`RefusalCode::FileInvalid`].
+pub fn verify_file_key(wrapped: &WrappedKey) -> Result<VerifiedKey, Refusal> {
+    let expected = || format!("for `{}`: a valid proof", wrapped.label.name);
+    VerifiedKey::verify(wrapped).map_err(|error| Refusal::new(RefusalCode::FileInvalid, expected(), error.to_string()))
+}
+
+/// A file belongs to the generation that its owner sealed it for, whichever generation its app has moved to.
+fn check_file_root(label: &Label, state: &State) -> Result<(), Refusal> {
+    let expected = || format!("for `{}`: root `enc` {} of generation {}", label.name, hex(&label.pk_enc), label.generation);
+    if state.is_destroyed(label.generation) {
+        return Err(Refusal::new(RefusalCode::GenerationRetired, expected(), "that generation is destroyed"));
+    }
+    match state.root_key(label.generation, RootTag::Enc) {
+        Some(key) if key == label.pk_enc => Ok(()),
+        other => Err(Refusal::new(RefusalCode::FileOtherRoot, expected(), other.map_or_else(|| "none".to_owned(), hex))),
+    }
+}
+
 /// Env keys of a new generation are computed before the apps move, so only guests are held to their app's generation.
 fn check_generation(request: &ReleaseRequest, identity: Option<&VerifiedIdentity>, state: &State) -> Result<(), Refusal> {
+    if let Some(wrapped) = request.wrapped_key() {
+        return check_file_root(&wrapped.label, state);
+    }
     if identity.is_none() && !state.is_destroyed(request.generation) {
         return Ok(());
     }

@@ -56,7 +56,7 @@ impl TypedKey {
         self.class
     }
 
-    /// The key: raw bytes for disk and custom, an X25519 private key (clamped at use) for env, a big-endian scalar for k256 and p256.
+    /// The key: raw bytes for disk, custom and file, an X25519 private key (clamped at use) for env, a big-endian scalar for k256 and p256.
     #[must_use]
     pub fn bytes(&self) -> &Secret<32> {
         &self.bytes
@@ -85,7 +85,7 @@ impl TypedKey {
     #[must_use]
     pub fn public_key(&self) -> Option<Vec<u8>> {
         match self.class {
-            KeyClass::Disk | KeyClass::Custom => None,
+            KeyClass::Disk | KeyClass::Custom | KeyClass::File => None,
             KeyClass::Env => Some(x25519_public(&self.bytes).to_vec()),
             KeyClass::K256 => self.bytes.expose(curve_public::<Secp256k1>),
             KeyClass::P256 => self.bytes.expose(curve_public::<NistP256>),
@@ -131,6 +131,10 @@ pub fn derive(key_request: &KeyRequest, app_id: &AppId, output: &PrfOutput) -> R
     let bytes = Secret::try_from_fn(|key| match class {
         KeyClass::Disk | KeyClass::Env | KeyClass::Custom => {
             expand(&hkdf, &info, key);
+            Ok(())
+        }
+        KeyClass::File => {
+            crate::decryption::wrapping_key(output).expose(|wrapping_key| key.copy_from_slice(wrapping_key));
             Ok(())
         }
         KeyClass::K256 => reduce::<Secp256k1>(class, &hkdf, &info, secp256k1_scalar_from_48, key),

@@ -12,6 +12,7 @@
 //! | [`combine`] | verification and combination of partials |
 //! | [`output_cache`] | cache of verified outputs, which lets repeated requests skip proofs |
 //! | [`keys`] | derivation of typed keys and their check values |
+//! | [`decryption`] | labelled threshold decryption of the keys of sealed files |
 //! | [`answer`] | partials sealed to a client's one-time key |
 //! | [`dkg`] | distributed key generation: dealer, recipient, verdict, ceremony |
 //! | [`share`] | typed shares of the roots |
@@ -31,6 +32,7 @@ compile_error!("feature insecure-test-export leaks dealer constants: it is refus
 pub mod answer;
 pub mod combine;
 pub mod custodian_key;
+pub mod decryption;
 pub mod dkg;
 mod dleq;
 pub mod group;

@@ -17,7 +17,7 @@ pub type ShareProof = [u8; 64];
 /// Proves that the caller knows `share` of `root`. `seed`: 64 fresh bytes. `None` if `share` is no scalar of the root's group.
 pub fn prove(root: RootTag, ca: CaAlgorithm, share: &Secret<32>, message: &[u8], seed: &Secret<64>) -> Option<ShareProof> {
     match (root, ca) {
-        (RootTag::Prf, _) => prove_in::<Ristretto255>(share, message, seed),
+        (RootTag::Prf | RootTag::Enc, _) => prove_in::<Ristretto255>(share, message, seed),
         (RootTag::Ca, CaAlgorithm::Ed25519) => prove_in::<Edwards25519>(share, message, seed),
         (RootTag::Ca, CaAlgorithm::P256) => prove_in::<NistP256>(share, message, seed),
         (RootTag::Ca, CaAlgorithm::None) => None,
@@ -29,7 +29,7 @@ pub fn prove(root: RootTag, ca: CaAlgorithm, share: &Secret<32>, message: &[u8],
 #[must_use]
 pub fn verify(root: RootTag, ca: CaAlgorithm, vk: &[u8], message: &[u8], proof: &ShareProof) -> bool {
     let verdict = match (root, ca) {
-        (RootTag::Prf, _) => verify_in::<Ristretto255>(vk, message, proof),
+        (RootTag::Prf | RootTag::Enc, _) => verify_in::<Ristretto255>(vk, message, proof),
         (RootTag::Ca, CaAlgorithm::Ed25519) => verify_in::<Edwards25519>(vk, message, proof),
         (RootTag::Ca, CaAlgorithm::P256) => verify_in::<NistP256>(vk, message, proof),
         (RootTag::Ca, CaAlgorithm::None) => None,

@@ -10,7 +10,7 @@ use std::fmt;
 use curve25519_dalek::ristretto::RistrettoPoint;
 use dstack_protocol::bounded::LruMap;
 use dstack_protocol::limits::KEY_REQUESTS_MAX;
-use dstack_protocol::release::{KeyRequest, PartialPlain, ReleaseRequest};
+use dstack_protocol::release::{KeyClass, KeyRequest, PartialPlain, ReleaseRequest};
 use dstack_protocol::state::IntentRow;
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex};
 use dstack_secret::{LockWarning, Locked, Secret};
@@ -30,6 +30,9 @@ pub enum PrfError {
     /// The share is not canonical, is zero, or does not match its verification key. The file or ceremony that it came from is at fault.
     #[error("not the share of holder {0}")]
     NotAShare(NodeIndex),
+    /// The key of a sealed file comes from root `enc`. Caller's fault.
+    #[error("the key of a file is not derived")]
+    FileKey,
 }
 
 /// The inputs of one evaluation, in the order of the request, with their group elements.
@@ -71,7 +74,7 @@ impl Batch {
     /// Hashes the authorized key requests of one app to the group (`P_j = H2G(x_j)`).
     ///
     /// # Errors
-    /// [`PrfError::BatchSize`] unless there are 1 to 16 key requests.
+    /// [`PrfError::BatchSize`] unless there are 1 to 16 key requests; [`PrfError::FileKey`].
     pub fn new(cluster_id: &ClusterId, app_id: &AppId, key_requests: &[KeyRequest]) -> Result<Self, PrfError> {
         Self::hashed_by(hashed, cluster_id, app_id, key_requests)
     }
@@ -98,9 +101,17 @@ impl Batch {
         if key_requests.is_empty() || key_requests.len() > KEY_REQUESTS_MAX {
             return Err(PrfError::BatchSize(key_requests.len()));
         }
+        if key_requests.iter().any(|key_request| key_request.class == KeyClass::File) {
+            return Err(PrfError::FileKey);
+        }
         let inputs: Vec<Vec<u8>> = key_requests.iter().map(|key_request| key_request.prf_input(cluster_id, app_id)).collect();
         let (points, encoded) = inputs.iter().map(Vec::as_slice).map(hashed).unzip();
         Ok(Self { inputs, points, encoded })
+    }
+
+    /// A batch of one point from outside. It must never reach a share of root `prf`, so [`crate::decryption`] keeps it private.
+    pub(crate) fn of_point(input: Vec<u8>, point: RistrettoPoint, encoded: [u8; 32]) -> Self {
+        Self { inputs: vec![input], points: vec![point], encoded: vec![encoded] }
     }
 
     /// The batch of a release request.

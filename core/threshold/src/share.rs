@@ -9,6 +9,7 @@ use dstack_protocol::genesis::CaAlgorithm;
 use dstack_protocol::{NodeIndex, RootTag};
 use dstack_secret::{LockWarning, Locked, Secret};
 
+use crate::decryption::EncShare;
 use crate::dkg::PublicSharing;
 use crate::group::{Edwards25519, Group, NistP256, Ristretto255, Secp256k1};
 use crate::prf::PrfShare;
@@ -87,6 +88,7 @@ pub enum RootShare {
     Prf(PrfShare),
     Ca(CaShare),
     Id(IdShare),
+    Enc(EncShare),
 }
 
 impl From<PrfShare> for RootShare {
@@ -102,9 +104,10 @@ impl RootShare {
     /// [`NotAShare`] when the bytes are not the scalar behind the holder's verification key.
     pub fn new(root: RootTag, ca: CaAlgorithm, id: ShareId, sharing: &PublicSharing, share: Secret<32>) -> Result<Self, NotAShare> {
         let found = match (root, ca) {
-            (RootTag::Prf, _) => {
+            (RootTag::Prf | RootTag::Enc, _) => {
                 let vk = sharing.verification_keys.iter().find(|(holder, _)| *holder == id.index);
-                vk.and_then(|(_, vk)| PrfShare::new(id.index, id.generation, id.epoch, share, vk).ok()).map(Self::Prf)
+                let share = vk.and_then(|(_, vk)| PrfShare::new(id.index, id.generation, id.epoch, share, vk).ok());
+                share.map(|share| if root == RootTag::Prf { Self::Prf(share) } else { Self::Enc(EncShare(share)) })
             }
             (RootTag::Ca, CaAlgorithm::Ed25519) => SigningShare::of(id, sharing, share).map(CaShare::Ed25519).map(Self::Ca),
             (RootTag::Ca, CaAlgorithm::P256) => SigningShare::of(id, sharing, share).map(CaShare::P256).map(Self::Ca),
@@ -120,6 +123,7 @@ impl RootShare {
             Self::Prf(_) => RootTag::Prf,
             Self::Ca(_) => RootTag::Ca,
             Self::Id(_) => RootTag::Id,
+            Self::Enc(_) => RootTag::Enc,
         }
     }
 
@@ -129,6 +133,7 @@ impl RootShare {
             Self::Prf(share) => share.share_id(),
             Self::Ca(share) => share.id(),
             Self::Id(share) => share.id,
+            Self::Enc(share) => share.id(),
         }
     }
 
@@ -139,6 +144,7 @@ impl RootShare {
             Self::Prf(share) => share.scalar(),
             Self::Ca(share) => share.scalar(),
             Self::Id(share) => share.share.scalar(),
+            Self::Enc(share) => share.scalar(),
         }
     }
 
@@ -153,7 +159,7 @@ impl RootShare {
 #[must_use]
 pub fn group_name(root: RootTag, ca: CaAlgorithm) -> &'static str {
     match (root, ca) {
-        (RootTag::Prf, _) => Ristretto255::NAME,
+        (RootTag::Prf | RootTag::Enc, _) => Ristretto255::NAME,
         (RootTag::Ca, CaAlgorithm::Ed25519) => Edwards25519::NAME,
         (RootTag::Ca, CaAlgorithm::P256) => NistP256::NAME,
         (RootTag::Ca, CaAlgorithm::None) => "no group",
@@ -165,7 +171,7 @@ pub fn group_name(root: RootTag, ca: CaAlgorithm) -> &'static str {
 #[must_use]
 pub fn is_public_key(root: RootTag, ca: CaAlgorithm, bytes: &[u8]) -> bool {
     match (root, ca) {
-        (RootTag::Prf, _) => Ristretto255::decode(bytes).is_some(),
+        (RootTag::Prf | RootTag::Enc, _) => Ristretto255::decode(bytes).is_some(),
         (RootTag::Ca, CaAlgorithm::Ed25519) => Edwards25519::decode(bytes).is_some(),
         (RootTag::Ca, CaAlgorithm::P256) => NistP256::decode(bytes).is_some(),
         (RootTag::Ca, CaAlgorithm::None) => false,

@@ -201,6 +201,7 @@ impl Header {
             1 => Some(RootTag::Prf),
             2 => Some(RootTag::Ca),
             3 => Some(RootTag::Id),
+            4 => Some(RootTag::Enc),
             _ => return Err(DecodeError::Field { field: "root_tag", reason: "unknown root" }),
         };
         let generation = Generation::read("generation", r)?;

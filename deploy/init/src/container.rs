@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context as _, anyhow};
-use dstack_init::plan::{Bind, Plan, Service};
+use dstack_init::plan::{Bind, Plan, SECRETS_FOLDER, Service, ValuePart};
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use rustix::mount::{MountFlags, mount, mount_bind, mount_move, mount_remount};
 use rustix::thread::{self, CapabilitySet, Gid, Uid, UnshareFlags};
@@ -54,18 +54,33 @@ pub(crate) fn spawn_check(name: &str, pid: u32) -> anyhow::Result<Child> {
 /// Becomes the service. Returns only on failure.
 pub(crate) fn enter(plan: &Plan, name: &str) -> anyhow::Result<()> {
     let service = plan.services.get(name).context("no such service")?;
+    let secrets = sealed_environment(service)?;
     unshare(UnshareFlags::NEWNS | UnshareFlags::NEWIPC | UnshareFlags::NEWUTS)?;
     rustix::system::sethostname(name.as_bytes())?;
     change_root(service).with_context(|| format!("cannot mount the files of {name}"))?;
-    execute(service, &service.command)
+    execute(service, &service.command, secrets)
 }
 
 /// Becomes the health check of a service. Returns only on failure.
 pub(crate) fn check(plan: &Plan, name: &str, pid: &str) -> anyhow::Result<()> {
     let service = plan.services.get(name).context("no such service")?;
+    let secrets = sealed_environment(service)?;
     // The mount namespace is last, because it hides this `/proc`.
     ["ipc", "uts", "mnt"].into_iter().try_for_each(|kind| join(pid, kind))?;
-    execute(service, &service.health_check.as_ref().context("no health check")?.command)
+    execute(service, &service.health_check.as_ref().context("no health check")?.command, secrets)
+}
+
+/// Reads the variables with secrets, while the files outside the service's root are still visible.
+fn sealed_environment(service: &Service) -> anyhow::Result<Vec<(&String, String)>> {
+    let read = |part: &ValuePart| match part {
+        ValuePart::Text(text) => Ok(text.clone()),
+        ValuePart::Secret { path, if_empty } => {
+            let value =
+                fs::read_to_string(Path::new(SECRETS_FOLDER).join(path)).with_context(|| format!("cannot read the secret {path}"))?;
+            Ok(if value.is_empty() { if_empty.clone() } else { value })
+        }
+    };
+    service.sealed_environment.iter().map(|(name, parts)| Ok((name, parts.iter().map(read).collect::<anyhow::Result<_>>()?))).collect()
 }
 
 /// A thread that has changed the process namespace of its children cannot start threads, so it is used once.
@@ -166,7 +181,7 @@ fn mount_devices(folder: &str) -> anyhow::Result<()> {
 }
 
 /// Drops the privileges and executes `command`. This process has one thread, so the calls for a thread suffice.
-fn execute(service: &Service, command: &[String]) -> anyhow::Result<()> {
+fn execute(service: &Service, command: &[String], secrets: Vec<(&String, String)>) -> anyhow::Result<()> {
     let kept = if service.drops_capabilities { CapabilitySet::empty() } else { CAPABILITIES };
     for capability in (0..u64::BITS).map(|bit| CapabilitySet::from_bits_retain(1 << bit)).filter(|one| !kept.contains(*one)) {
         match thread::remove_capability_from_bounding_set(capability) {
@@ -186,7 +201,7 @@ fn execute(service: &Service, command: &[String]) -> anyhow::Result<()> {
     thread::set_thread_gid(gid)?;
     thread::set_thread_uid(uid)?;
     let (program, arguments) = command.split_first().context("no command")?;
-    let error = Command::new(program).args(arguments).envs(&service.environment).current_dir(&service.working_dir).exec();
+    let error = Command::new(program).args(arguments).envs(&service.environment).envs(secrets).current_dir(&service.working_dir).exec();
     Err(error).with_context(|| format!("cannot run {program}"))
 }
 

@@ -1,6 +1,6 @@
 //! `dstack-init`: the first process of an enclave that `dstack build` made.
 //!
-//! It starts the agent, and then each service in its own root and process namespace. The enclave ends when the agent ends, when a service
+//! It starts the agent, has the secrets opened, and then starts each service in its own root and process namespace. The enclave ends when the agent ends, when a service
 //! can never start, or when all services have ended.
 //!
 //! Never: sees a key; takes a program or a setting from the parent.
@@ -55,10 +55,13 @@ fn run() -> anyhow::Result<String> {
     machine::await_device("/dev/nsm")?;
     let plan: &'static Plan = Box::leak(Box::new(read_plan()?));
     let parent = Parent::greet()?;
-    parent.copy_cluster_files()?;
+    parent.copy_files(plan::CLUSTER_FILES, plan::CLUSTER_FOLDER)?;
     network::start(plan, parent)?;
 
     let mut agent = start_agent(parent)?;
+    if let Some(names) = &plan.sealed_files {
+        open_secrets(parent, names)?;
+    }
     let (end, ended) = mpsc::channel();
     supervisor::start(plan, &end)?;
     std::thread::spawn(move || end.send(format!("the agent ended ({})", agent.wait().map_or_else(|e| e.to_string(), |s| s.to_string()))));
@@ -83,4 +86,15 @@ fn start_agent(parent: Parent) -> anyhow::Result<Child> {
         std::thread::sleep(Duration::from_millis(50));
     }
     Ok(agent)
+}
+
+/// Completes the folder of `dstack-util`, and runs it. It verifies the files, and says which one fails.
+fn open_secrets(parent: Parent, names: &[String]) -> anyhow::Result<()> {
+    let folder = Path::new(plan::UTIL_FOLDER);
+    parent.copy_files(plan::CLUSTER_FILES.into_iter().chain(names.iter().map(String::as_str)), plan::UTIL_FOLDER)?;
+    std::fs::write(folder.join(plan::PROXY_FILE), parent.proxy())?;
+    let mut command = Command::new(folder.join("dstack-util"));
+    let status = command.args(["open-secrets", "--into", plan::SECRETS_FOLDER]).env_clear().status().context("cannot start dstack-util")?;
+    ensure!(status.success(), "the secrets did not open ({status})");
+    Ok(())
 }

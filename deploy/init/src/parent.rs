@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use dstack_init::plan::{CLUSTER_FILES, CLUSTER_FOLDER, FILES_PORT, HEARTBEAT_PORT, PROXY_PORT};
+use dstack_init::plan::{FILES_PORT, HEARTBEAT_PORT, PROXY_PORT};
 use vsock::VsockStream;
 
 /// The parent's CID on AWS, and under QEMU.
@@ -39,14 +39,14 @@ impl Parent {
         format!("vsock:{}:{PROXY_PORT}", self.cid)
     }
 
-    /// Copies the collateral and the cluster's signed records. An empty answer means that the parent has no such file.
-    pub(crate) fn copy_cluster_files(self) -> anyhow::Result<()> {
-        std::fs::create_dir(CLUSTER_FOLDER)?;
-        for name in CLUSTER_FILES {
+    /// Copies files into `folder`. An empty answer means that the parent has no such file.
+    pub(crate) fn copy_files<'a>(self, names: impl IntoIterator<Item = &'a str>, folder: &str) -> anyhow::Result<()> {
+        std::fs::create_dir_all(folder)?;
+        for name in names {
             let bytes = self.fetch(name).with_context(|| format!("no {name} from the parent; does `dstack-util forward --share` run?"))?;
             ensure!(bytes.len() as u64 <= FILE_BYTES_MAX, "the parent's {name} has more than {FILE_BYTES_MAX} bytes");
             if !bytes.is_empty() {
-                std::fs::write(Path::new(CLUSTER_FOLDER).join(name), bytes)?;
+                std::fs::write(Path::new(folder).join(name), bytes)?;
             }
         }
         Ok(())

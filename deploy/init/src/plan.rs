@@ -19,6 +19,13 @@ pub const CLUSTER_FOLDER: &str = "/run/cluster";
 /// Files that the parent supplies at boot. They change during the life of an image, and the agent verifies their signatures.
 pub const CLUSTER_FILES: [&str; 3] = ["collateral.json", "genesis.bin", "roster.bin"];
 
+/// Folder of `dstack-util` and of all that it needs to open sealed files. dstack's OS has it under the same name.
+pub const UTIL_FOLDER: &str = "/dstack/util";
+/// The file in that folder that names the parent's proxy.
+pub const PROXY_FILE: &str = "proxy.txt";
+/// Folder of the opened secrets: a file for each, or for a file of variables a folder with a file for each variable.
+pub const SECRETS_FOLDER: &str = "/run/sealed";
+
 /// Port of the CONNECT proxy: on the parent's vsock, and on the enclave's loopback.
 pub const PROXY_PORT: u16 = 3128;
 /// The parent's vsock port for the [`CLUSTER_FILES`].
@@ -34,6 +41,8 @@ pub struct Plan {
     pub ports: Vec<u16>,
     /// Each `host:port`, in lower case, that the services may reach through the proxy.
     pub egress: Vec<String>,
+    /// The sealed files and signatures that the parent supplies. `None` in an image without [`UTIL_FOLDER`].
+    pub sealed_files: Option<Vec<String>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +53,8 @@ pub struct Service {
     /// The program and its arguments.
     pub command: Vec<String>,
     pub environment: BTreeMap<String, String>,
+    /// The variables whose values have secrets in them, each as the parts of its value.
+    pub sealed_environment: BTreeMap<String, Vec<ValuePart>>,
     pub working_dir: String,
     pub user: User,
     /// Whether it runs without any capability, instead of those that Docker grants.
@@ -55,6 +66,16 @@ pub struct Service {
     pub depends_on: BTreeMap<String, Condition>,
     pub restart: Restart,
     pub health_check: Option<HealthCheck>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ValuePart {
+    Text(String),
+    /// The content of a file below [`SECRETS_FOLDER`], or `if_empty`.
+    Secret {
+        path: String,
+        if_empty: String,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

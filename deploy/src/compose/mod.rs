@@ -5,10 +5,20 @@
 mod variables;
 mod yaml;
 
+use std::collections::BTreeSet;
+
+use dstack_env::secrets::Manifest;
+use dstack_init::plan::ValuePart;
 use serde_json::{Map, Value};
 
 use crate::DeployError;
 use crate::image::{Digest, Reference};
+use crate::secrets::{DOTENV, entry_at, env_files};
+
+/// The key of our own members.
+pub(crate) const EXTENSION: &str = "x-dstack";
+/// After interpolation, `MARK path MARK default MARK` stands for a sealed variable. No variable's value can contain this character.
+const MARK: char = '\0';
 
 const SERVICES_MAX: usize = 64;
 /// Parts of the names of variables that usually hold secrets.
@@ -30,6 +40,7 @@ pub struct Compose<'t> {
     document: Value,
     /// The first use of a variable whose value comes from the sealed environment: its name, and the keys that lead to it.
     late: Option<(String, Vec<String>)>,
+    secrets: Manifest,
 }
 
 impl<'t> Compose<'t> {
@@ -38,11 +49,65 @@ impl<'t> Compose<'t> {
     /// # Errors
     /// [`DeployError::Compose`], also for aliases that expand to more than 16 MiB.
     pub fn parse(text: &'t str) -> Result<Self, DeployError> {
-        let compose = Self { text, document: yaml::parse(text)?, late: None };
+        let compose = Self { text, document: yaml::parse(text)?, late: None, secrets: Manifest::new() };
         if compose.document.get("services").and_then(Value::as_object).is_none_or(Map::is_empty) {
             return Err(compose.refuse(&[], "no services in it", "give a docker-compose YAML file"));
         }
         Ok(compose)
+    }
+
+    /// Names the sealed files, whose variables are set in the guest.
+    pub(crate) fn with_secrets(self, secrets: &Manifest) -> Self {
+        Self { secrets: secrets.clone(), ..self }
+    }
+
+    /// The names of all variables that the file uses.
+    pub(crate) fn variables(&self) -> BTreeSet<String> {
+        fn collect(value: &Value, names: &mut BTreeSet<String>) {
+            let mut note = |name: &str, _: &str| Some(names.insert(name.to_owned())).map(|_| String::new());
+            match value {
+                Value::String(text) => _ = variables::interpolate(text, &mut note),
+                Value::Array(items) => items.iter().for_each(|item| collect(item, names)),
+                Value::Object(members) => members.values().for_each(|member| collect(member, names)),
+                Value::Null | Value::Bool(_) | Value::Number(_) => {}
+            }
+        }
+        let assignments = self.services().flat_map(|(_, service)| environment(service.get("environment")).unwrap_or_default());
+        let mut names = assignments.filter_map(|(name, value)| value.is_none().then_some(name)).collect();
+        collect(&self.document, &mut names);
+        names
+    }
+
+    pub(crate) const fn secrets(&self) -> &Manifest {
+        &self.secrets
+    }
+
+    /// The variables of a service that have secrets in their values, from `env_file` and then from `environment`. A variable that
+    /// `environment` sets without a secret is not among them.
+    pub(crate) fn sealed_environment(&self, service: &Value) -> std::collections::BTreeMap<String, Vec<ValuePart>> {
+        let mut all = std::collections::BTreeMap::new();
+        for (file, entry) in env_files(service).filter_map(|(path, _)| entry_at(&self.secrets, path)) {
+            let whole = |name: &String| vec![ValuePart::Secret { path: format!("{file}/{name}"), if_empty: String::new() }];
+            all.extend(entry.variables.iter().flatten().map(|name| (name.clone(), whole(name))));
+        }
+        for (name, value) in environment(service.get("environment")).unwrap_or_default() {
+            // A name without a value passes on the variable of `.env`.
+            match value.or_else(|| self.stand_in(&name, "")) {
+                Some(value) if value.contains(MARK) => all.insert(name, value_parts(&value)),
+                _ => all.remove(&name),
+            };
+        }
+        all
+    }
+
+    pub(crate) fn services_with_sealed_variables(&self) -> impl Iterator<Item = &str> {
+        self.services().filter(|(_, service)| !self.sealed_environment(service).is_empty()).map(|(name, _)| name)
+    }
+
+    /// What stands for the variable `name`, if the sealed `.env` has it.
+    fn stand_in(&self, name: &str, if_empty: &str) -> Option<String> {
+        let (file, entry) = entry_at(&self.secrets, DOTENV)?;
+        entry.variables.as_ref()?.contains(name).then(|| format!("{MARK}{file}/{name}{MARK}{if_empty}{MARK}"))
     }
 
     /// Applies the rules of all targets, and interpolates. `is_set` tells which variables the sealed environment may have.
@@ -114,7 +179,8 @@ impl<'t> Compose<'t> {
                 let upper = name.to_ascii_uppercase();
                 let is_literal = value.is_some_and(|value| !value.is_empty() && !value.contains('$'));
                 if is_literal && SECRET_WORDS.iter().any(|word| upper.contains(word)) && !upper.ends_with("_FILE") {
-                    warnings.push(format!("{name} of service {service} looks like a secret, and the compose file is public"));
+                    warnings
+                        .push(format!("{name} of service {service} looks like a secret, and the compose file is public; move it to .env"));
                 }
             }
         }
@@ -200,14 +266,46 @@ impl<'t> Compose<'t> {
         waiting.first().map_or(Ok(()), |name| Err(cycle(name)))
     }
 
+    fn interpolate_text(&mut self, text: &str, keys: &[&str], is_set: &dyn Fn(&str) -> bool) -> Result<String, DeployError> {
+        if text.contains(MARK) {
+            return Err(self.refuse(keys, "has a NUL character", "remove it"));
+        }
+        let (mut late, mut sealed) = (None, Vec::new());
+        let mut stand_in = |name: &str, modifier: &str| {
+            if is_set(name) {
+                late.get_or_insert_with(|| (name.to_owned(), keys.iter().map(|key| (*key).to_owned()).collect()));
+                return Some(String::new());
+            }
+            let stand_in = self.stand_in(name, modifier.strip_prefix(":-").unwrap_or_default())?;
+            sealed.push((name.to_owned(), modifier.trim_start_matches(':').starts_with('+')));
+            Some(stand_in)
+        };
+        let fix = "put it into .env, give a default as ${NAME:-value}, write $$ for a dollar sign, or, for gcp alone, give --allowed-env";
+        let done = variables::interpolate(text, &mut stand_in).map_err(|why| self.refuse(keys, why, fix))?;
+        self.late = self.late.take().or(late);
+
+        // The signer of a secret must not choose what runs. An extension holds anchors, which are checked where they are used.
+        let is_value = match keys {
+            ["services", _, "environment"] => done.split('=').next().is_some_and(|name| !name.contains(MARK)),
+            ["services", _, "environment", _] => true,
+            [first, ..] => first.starts_with("x-") && *first != EXTENSION,
+            [] => false,
+        };
+        match sealed.iter().find(|(_, is_condition)| *is_condition || !is_value) {
+            Some((name, _)) => {
+                let fix =
+                    "write the value itself if it is public; else set it under environment, and let the container's shell read $$NAME";
+                Err(self.refuse(keys, format!("uses {name} of .env, which is sealed and can only be a value under environment"), fix))
+            }
+            None => Ok(done),
+        }
+    }
+
     fn interpolate(&mut self, value: &mut Value, path: &mut Vec<String>, is_set: &dyn Fn(&str) -> bool) -> Result<(), DeployError> {
         match value {
             Value::String(text) => {
-                let (mut late, fix) =
-                    (Vec::new(), "give a default as ${NAME:-value}, write $$ for a dollar sign, or, for gcp alone, give --allowed-env");
                 let keys: Vec<&str> = path.iter().map(String::as_str).collect();
-                *text = variables::interpolate(text, is_set, &mut late).map_err(|why| self.refuse(&keys, why, fix))?;
-                self.late = self.late.take().or_else(|| Some((late.into_iter().next()?, path.clone())));
+                *text = self.interpolate_text(text, &keys, is_set)?;
             }
             Value::Array(items) => items.iter_mut().try_for_each(|item| self.interpolate(item, path, is_set))?,
             Value::Object(members) => {
@@ -221,6 +319,16 @@ impl<'t> Compose<'t> {
         }
         Ok(())
     }
+}
+
+/// Splits an interpolated value at its sealed variables.
+fn value_parts(value: &str) -> Vec<ValuePart> {
+    let (mut pieces, mut parts) = (value.split(MARK).map(str::to_owned), Vec::new());
+    while let Some(text) = pieces.next() {
+        parts.extend((!text.is_empty()).then_some(ValuePart::Text(text)));
+        parts.extend(pieces.next().zip(pieces.next()).map(|(path, if_empty)| ValuePart::Secret { path, if_empty }));
+    }
+    parts
 }
 
 /// A published TCP port.
@@ -320,7 +428,7 @@ mod tests {
         let text = "services:\n  a:\n    environment: [DB_PASSWORD=x, 'API_KEY=${K}', TOKEN_FILE=/t, PORT=1]\n";
         assert_eq!(
             Compose::parse(text).unwrap().warnings(),
-            ["DB_PASSWORD of service a looks like a secret, and the compose file is public"]
+            ["DB_PASSWORD of service a looks like a secret, and the compose file is public; move it to .env"]
         );
     }
 }

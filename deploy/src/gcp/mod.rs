@@ -8,6 +8,7 @@ pub(crate) mod disk;
 mod firmware;
 mod os;
 pub(crate) mod registers;
+mod secrets;
 pub(crate) mod terraform;
 mod uki;
 
@@ -19,6 +20,8 @@ use sha2::{Digest as _, Sha256};
 
 pub use firmware::Firmware;
 pub use os::GuestOs;
+pub(crate) use secrets::user_config;
+pub use secrets::{pre_launch_script, replace_files};
 
 use crate::compose::{Compose, Port, entries};
 use crate::output::fill;
@@ -26,6 +29,7 @@ use crate::{DeployError, OutputFile};
 
 /// Leaves room for suffixes within Google's 63 characters.
 const NAME_BYTES_MAX: usize = 36;
+const SHARED_LABEL: [u8; 11] = *b"DSTACKSHR  ";
 
 /// Where the machine is made, and how large it is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -44,6 +48,8 @@ pub(crate) struct Machine<'a> {
     /// `host:port` of the nodes' dstack listeners.
     pub(crate) listeners: &'a [String],
     pub(crate) sealed_env: Option<&'a [u8]>,
+    /// The `.user-config` of an app with secrets.
+    pub(crate) user_config: Option<Vec<u8>>,
     pub(crate) placement: &'a Placement,
     pub(crate) os: &'a GuestOs,
     pub(crate) firmware: Option<&'a Firmware>,
@@ -105,7 +111,8 @@ pub(crate) fn build(
             }
         }
     }
-    let shared = shared_disk(machine)?;
+    // Resources are named after the disk without its secrets, so that a rotation is no other build.
+    let mut shared = shared_disk(machine, None)?;
     let rules = Vec::from_iter(ports.iter().map(|port| format!("tcp:{port}"))).join(",");
     let (os_id, shared_sha256) = (short(&os.package_sha256), hex::encode(Sha256::digest(&shared)));
     let values = [
@@ -120,13 +127,19 @@ pub(crate) fn build(
         ("SHARED", short(&shared_sha256)),
         ("RULES", &rules),
     ];
-    let files = vec![
+    let mut files = Vec::new();
+    if let Some(user_config) = machine.user_config.clone() {
+        shared = shared_disk(machine, Some(&user_config))?;
+        files.push(OutputFile::new("gcp/user-config.json", user_config));
+        files.push(OutputFile::new("gcp/rotate.sh", script(include_str!("templates/rotate.sh"), &values)));
+    }
+    files.extend([
         OutputFile::new("gcp/shared.raw", shared),
         OutputFile::new("gcp/data.raw", disk::empty_disk("dstack-data")),
         OutputFile::new("gcp/up.sh", script(include_str!("templates/up.sh"), &values)),
         OutputFile::new("gcp/down.sh", script(include_str!("templates/down.sh"), &values)),
         resources(machine, [os_id, short(&shared_sha256)], ports),
-    ];
+    ]);
     let rtmr0 = machine.firmware.map(|firmware| firmware.rtmr0s(&placement.machine_type)).transpose()?.unwrap_or_default();
     let boot_ids = BTreeSet::from_iter(rtmr0.iter().map(|rtmr0| dstack_attest::gcp::boot_id(rtmr0, &os.rtmr1(), &os.rtmr2)));
     let identity = Identity {
@@ -168,7 +181,7 @@ fn resources(machine: &Machine<'_>, [os, shared]: [&str; 2], ports: BTreeSet<u16
     terraform::file(project, all)
 }
 
-fn shared_disk(machine: &Machine<'_>) -> Result<Vec<u8>, DeployError> {
+fn shared_disk(machine: &Machine<'_>, user_config: Option<&[u8]>) -> Result<Vec<u8>, DeployError> {
     let Machine { name, app_id, placement, os, .. } = machine;
     let mut vm_config = json!({"spec_version": 2, "os_image_hash": os.os_image_hash});
     if let (Some(members), Some(measurement)) = (vm_config.as_object_mut(), &os.measurement) {
@@ -181,8 +194,9 @@ fn shared_disk(machine: &Machine<'_>) -> Result<Vec<u8>, DeployError> {
     let instance = json!({"instance_id_seed": hex::encode(seed.split_at(20).0), "app_id": app_id}).to_string();
     let files =
         [("app-compose.json", machine.app_compose), (".sys-config.json", config.as_bytes()), (".instance_info", instance.as_bytes())];
-    let files = Vec::from_iter(files.into_iter().chain(machine.sealed_env.map(|sealed| (".sealed-env", sealed))));
-    disk::fat(*b"DSTACKSHR  ", &files).map_err(|error| DeployError::input("the shared disk", error, "make the compose file smaller"))
+    let optional = [(".sealed-env", machine.sealed_env), (secrets::USER_CONFIG, user_config)];
+    let files = Vec::from_iter(files.into_iter().chain(optional.into_iter().filter_map(|(name, bytes)| Some((name, bytes?)))));
+    disk::fat(SHARED_LABEL, &files).map_err(|error| DeployError::input("the shared disk", error, "make the compose file smaller"))
 }
 
 /// A file of the vectors, or `None` where there are none.

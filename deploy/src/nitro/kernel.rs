@@ -8,7 +8,7 @@ use crate::DeployError;
 /// A kernel panic ends the machine.
 pub const COMMAND_LINE: &str = "console=ttyS0 quiet panic=1 reboot=t random.trust_cpu=on";
 const KERNEL_FIX: &str = "give the folder with bzImage, cmdline and nsm.ko of AWS's package aws-nitro-enclaves-cli-devel";
-const PROGRAMS_FIX: &str = "give a folder with dstack-init and dstack-agent, linked statically (docs/clouds.md)";
+const PROGRAMS_FIX: &str = "give a folder with dstack-init, dstack-agent and dstack-util, linked statically (docs/clouds.md)";
 
 #[derive(Debug, Clone)]
 pub struct Kernel {
@@ -59,11 +59,18 @@ impl Programs {
     /// # Errors
     /// [`DeployError::Input`] if one is missing, or needs shared libraries.
     pub fn read(folder: &Path) -> Result<Self, DeployError> {
-        let program = |name: &str| match read(&folder.join(name), PROGRAMS_FIX)? {
+        Ok(Self { init: Self::read_one(folder, "dstack-init")?, agent: Self::read_one(folder, "dstack-agent")? })
+    }
+
+    /// Reads one program of that folder, such as the `dstack-util` that an app with secrets needs on either cloud.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub fn read_one(folder: &Path, name: &str) -> Result<Vec<u8>, DeployError> {
+        match read(&folder.join(name), PROGRAMS_FIX)? {
             bytes if is_static(&bytes) == Some(true) => Ok(bytes),
             _ => Err(DeployError::input(folder.join(name).display(), "is no statically linked program for x86-64", PROGRAMS_FIX)),
-        };
-        Ok(Self { init: program("dstack-init")?, agent: program("dstack-agent")? })
+        }
     }
 }
 

@@ -23,6 +23,7 @@ use self::subset::Subset;
 use crate::compose::Compose;
 use crate::image::Source;
 use crate::output::fill;
+use crate::secrets::{self, Sealing};
 use crate::tree::Tree;
 use crate::{DeployError, OutputFile};
 
@@ -50,6 +51,7 @@ pub(crate) struct Enclave<'a> {
     pub(crate) kernel: &'a Kernel,
     pub(crate) programs: &'a Programs,
     pub(crate) size: Size,
+    pub(crate) sealing: Option<&'a Sealing>,
 }
 
 /// The member `nitro` of `identity.json`: the measurements in hex, and what a parent must provide.
@@ -82,10 +84,16 @@ impl<'a> Services<'a> {
         progress: &mut dyn FnMut(String),
     ) -> Result<(Identity, Vec<OutputFile>), DeployError> {
         let Self(_, subset) = self;
-        let mut app = self.ramdisk(source, progress)?;
+        let mut app = self.ramdisk(enclave.sealing, source, progress)?;
         app.add(plan::AGENT, 0o755, enclave.programs.agent.clone());
         app.add("dstack/app-compose.json", 0o644, enclave.app_compose.to_vec());
         add_agent_config(&mut app, enclave);
+        if let Some(sealing) = enclave.sealing {
+            let mut add = |name: &str, mode, content| app.add(&format!("{}/{name}", plan::UTIL_FOLDER), mode, content);
+            add("dstack-util", 0o755, sealing.program.clone());
+            add("app-compose.json", 0o644, enclave.app_compose.to_vec());
+            secrets::cluster_files(enclave.nodes[0], enclave.software_roots).for_each(|(name, content)| add(&name, 0o644, content));
+        }
         app.add(plan::LAST_FILE, 0o644, plan::LAST_FILE.into());
         let mut boot = Tree::default();
         boot.add("init", 0o755, enclave.programs.init.clone());
@@ -116,11 +124,16 @@ impl<'a> Services<'a> {
     }
 
     /// The services' files and their plan.
-    fn ramdisk(&self, source: &Source, progress: &mut dyn FnMut(String)) -> Result<Tree, DeployError> {
+    fn ramdisk(&self, sealing: Option<&Sealing>, source: &Source, progress: &mut dyn FnMut(String)) -> Result<Tree, DeployError> {
         let (Self(compose, subset), mut tree) = (self, Tree::default());
         let ports: BTreeSet<u16> = subset.ports.iter().map(|port| port.target).collect();
-        let mut plan =
-            Plan { services: Default::default(), ports: ports.into_iter().collect(), egress: subset.egress.iter().cloned().collect() };
+        let sealed_files = sealing.map(|sealing| sealing.manifest.keys().flat_map(|name| dstack_env::secrets::file_names(name)).collect());
+        let mut plan = Plan {
+            services: Default::default(),
+            ports: ports.into_iter().collect(),
+            egress: subset.egress.iter().cloned().collect(),
+            sealed_files,
+        };
         let names: Vec<&str> = subset.services.keys().map(String::as_str).collect();
         for (name, definition) in &subset.services {
             let (reference, digest) = compose.locked_image(name)?;

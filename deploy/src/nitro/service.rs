@@ -47,6 +47,8 @@ pub(super) fn install(
         let (source, target) = match &volume.source {
             VolumeSource::Socket => (plan::SOCKET.to_owned(), inside(&files, &volume.target)?),
             VolumeSource::SocketFolder => (plan::SOCKET_FOLDER.to_owned(), folder(&mut files, &volume.target)?),
+            VolumeSource::Secret(name) => (format!("{}/{name}", plan::SECRETS_FOLDER), inside(&files, &volume.target)?),
+            VolumeSource::Util => (plan::UTIL_FOLDER.to_owned(), folder(&mut files, &volume.target)?),
             VolumeSource::Volatile(volume_name) => {
                 let (source, is_in_image) = (format!("volumes/{volume_name}"), files.find(&volume.target).is_some());
                 let target = folder(&mut files, &volume.target)?;
@@ -57,8 +59,8 @@ pub(super) fn install(
                 (format!("/{source}"), target)
             }
         };
-        // A service must not replace the socket of the others.
-        let is_read_only = volume.is_read_only || matches!(volume.source, VolumeSource::SocketFolder);
+        // A service must not replace the socket or the program of the others.
+        let is_read_only = volume.is_read_only || matches!(volume.source, VolumeSource::SocketFolder | VolumeSource::Util);
         binds.push(Bind { source, target, is_read_only });
     }
     // The image's own volumes stay writable below a read-only root.
@@ -74,6 +76,7 @@ pub(super) fn install(
         root: format!("/services/{name}"),
         command,
         environment,
+        sealed_environment: definition.sealed_environment.clone(),
         working_dir,
         user,
         drops_capabilities: definition.drops_capabilities,

@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dstack_init::plan::{Condition, PROXY_PORT, Restart};
+use dstack_init::plan::{Condition, PROXY_PORT, Restart, UTIL_FOLDER, ValuePart};
 use serde_json::Value;
 
 use crate::DeployError;
-use crate::compose::{Compose, Port, entries, environment, scalar};
+use crate::compose::{Compose, EXTENSION, Port, entries, environment, scalar};
 use crate::image::Healthcheck;
+use crate::secrets::env_files;
 
-const APPLIED: [&str; 15] = [
+const APPLIED: [&str; 17] = [
     "image",
     "command",
     "entrypoint",
@@ -25,11 +26,12 @@ const APPLIED: [&str; 15] = [
     "expose",
     "volumes",
     "cap_drop",
+    "secrets",
+    "env_file",
 ];
 /// Keys without meaning for a service that is never stopped, listed or logged by a container engine.
 const INERT: [&str; 6] = ["container_name", "labels", "logging", "platform", "stop_grace_period", "stop_signal"];
 const REMOVE: &str = "remove it, or build only --target gcp, where Docker runs the file";
-const EXTENSION: &str = "x-dstack";
 
 /// A service as the compose file has it. What is missing here comes from its image.
 #[derive(Debug)]
@@ -37,6 +39,7 @@ pub(super) struct Definition {
     pub(super) entrypoint: Option<Vec<String>>,
     pub(super) command: Option<Vec<String>>,
     pub(super) environment: Vec<(String, String)>,
+    pub(super) sealed_environment: BTreeMap<String, Vec<ValuePart>>,
     pub(super) working_dir: Option<String>,
     pub(super) user: Option<String>,
     pub(super) depends_on: BTreeMap<String, Condition>,
@@ -61,6 +64,10 @@ pub(super) enum VolumeSource {
     SocketFolder,
     /// A named volume in memory.
     Volatile(String),
+    /// The plaintext of the sealed file of this name.
+    Secret(String),
+    /// The folder of `dstack-util`.
+    Util,
 }
 
 #[derive(Debug)]
@@ -73,10 +80,11 @@ pub(super) struct Subset {
 impl Subset {
     pub(super) fn of(compose: &Compose<'_>) -> Result<Self, DeployError> {
         if let Some((name, path)) = compose.late_variable() {
-            let (path, fix) = (path.iter().map(String::as_str).collect::<Vec<_>>(), "derive the secret from a key of dstack.sock");
-            return Err(compose.refuse(&path, format!("uses {name}, and an enclave has no sealed environment"), fix));
+            let (path, fix) = (path.iter().map(String::as_str).collect::<Vec<_>>(), "put it into .env, and leave it out of --allowed-env");
+            return Err(compose.refuse(&path, format!("uses {name}, and an enclave has no environment file of dstack"), fix));
         }
-        let is_known = |key: &&String| ["services", "volumes", "name", "version"].contains(&key.as_str()) || key.starts_with("x-");
+        let is_known =
+            |key: &&String| ["services", "volumes", "secrets", "name", "version"].contains(&key.as_str()) || key.starts_with("x-");
         if let Some(key) = compose.document().as_object().into_iter().flat_map(|top| top.keys()).find(|key| !is_known(key)) {
             return Err(compose.refuse(&[key], reason(key), REMOVE));
         }
@@ -107,7 +115,7 @@ fn reason(key: &str) -> &'static str {
         "devices" | "gpus" => "an enclave has no devices for its services",
         "network_mode" | "networks" | "links" | "extra_hosts" | "dns" => "the services of an enclave share one loopback",
         "pid" | "ipc" => "each service has namespaces of its own",
-        "secrets" | "configs" | "env_file" => "it names files outside the measured one",
+        "configs" => "it names files outside the measured one",
         _ => "an enclave does not support it",
     }
 }
@@ -141,8 +149,9 @@ fn ports(compose: &Compose<'_>) -> Result<Vec<Port>, DeployError> {
 fn egress(compose: &Compose<'_>, path: &[&str]) -> Result<BTreeSet<String>, DeployError> {
     let Some(extension) = path.iter().try_fold(compose.document(), |value, key| value.get(key)) else { return Ok(BTreeSet::new()) };
     let wrong = |why: String| compose.refuse(path, why, "write egress: [\"HOST:PORT\"], without patterns");
-    if !extension.as_object().is_some_and(|members| members.keys().all(|key| key == "egress")) {
-        return Err(wrong("has only the member egress here".to_owned()));
+    let is_known = |key: &String| key == "egress" || (key == "signer" && path == [EXTENSION]);
+    if !extension.as_object().is_some_and(|members| members.keys().all(is_known)) {
+        return Err(wrong("has only the member egress here, and signer at the top".to_owned()));
     }
     let target = |entry: &Value| entry.as_str().map(str::to_ascii_lowercase).filter(|target| is_address(target));
     entries(extension.get("egress")).map(|entry| target(entry).ok_or_else(|| wrong(format!("{entry} is no HOST:PORT")))).collect()
@@ -161,12 +170,23 @@ impl Service<'_> {
             return Err(self.refuse(key, reason(key), REMOVE));
         }
         let absolute = |value: &Value| scalar(value).filter(|path| path.starts_with('/'));
-        let variables = |value: &Value| environment(Some(value))?.into_iter().map(|(name, value)| Some((name, value?))).collect();
+        let service = self.compose.document().get("services").and_then(|all| all.get(self.name)).unwrap_or(&Value::Null);
+        if let Some((path, _)) = env_files(service).find(|(path, _)| path.starts_with('/')) {
+            return Err(self.refuse("env_file", format!("an enclave has no {path}"), "name a file beside the compose file"));
+        }
+        let sealed_environment = self.compose.sealed_environment(service);
+        let variables = |value: &Value| {
+            let public = environment(Some(value))?.into_iter().filter(|(name, _)| !sealed_environment.contains_key(name));
+            public.map(|(name, value)| Some((name, value?))).collect()
+        };
+        let volumes = entries(self.compose.member(self.name, "volumes")).map(|entry| self.volume(entry));
+        let secrets = entries(self.compose.member(self.name, "secrets")).map(|entry| self.secret(entry));
         let all = |value: &Value| entries(Some(value)).all(|entry| entry == "ALL").then_some(entries(Some(value)).count() > 0);
         Ok(Definition {
             entrypoint: self.read("entrypoint", "give a list of words, or a line with balanced quotes", words)?,
             command: self.read("command", "give a list of words, or a line with balanced quotes", words)?,
-            environment: self.read("environment", "give each variable a value", variables)?.unwrap_or_default(),
+            environment: self.read("environment", "give each variable a value, here or in .env", variables)?.unwrap_or_default(),
+            sealed_environment,
             working_dir: self.read("working_dir", "give an absolute path", absolute)?,
             user: self.read("user", "give USER or USER:GROUP", scalar)?,
             depends_on: self.read("depends_on", "give names, or a condition for each", conditions)?.unwrap_or_default(),
@@ -174,7 +194,7 @@ impl Service<'_> {
             is_read_only: self.read("read_only", "give true or false", Value::as_bool)?.unwrap_or(false),
             drops_capabilities: self.read("cap_drop", "an enclave supports only [ALL]", all)?.unwrap_or(false),
             tmpfs: self.read("tmpfs", "give PATH, or PATH:OPTIONS with mode, size, uid and gid", tmpfs)?.unwrap_or_default(),
-            volumes: entries(self.compose.member(self.name, "volumes")).map(|entry| self.volume(entry)).collect::<Result<_, _>>()?,
+            volumes: volumes.chain(secrets).collect::<Result<_, _>>()?,
             healthcheck: self.read("healthcheck", "give test, and durations such as 1m30s", healthcheck)?.unwrap_or_default(),
         })
     }
@@ -182,6 +202,17 @@ impl Service<'_> {
     fn read<T>(&self, key: &str, fix: &'static str, parse: impl Fn(&Value) -> Option<T>) -> Result<Option<T>, DeployError> {
         let parsed = |value| parse(value).ok_or_else(|| self.refuse(key, "has a form that an enclave does not support", fix));
         self.compose.member(self.name, key).map(parsed).transpose()
+    }
+
+    /// As Docker Compose does for a secret from a file, this ignores `uid`, `gid` and `mode`.
+    fn secret(&self, entry: &Value) -> Result<Volume, DeployError> {
+        let is_sealed = |name: &&str| self.compose.secrets().get(*name).is_some_and(|entry| entry.variables.is_none());
+        let Some(name) = entry.get("source").unwrap_or(entry).as_str().filter(is_sealed) else {
+            return Err(self.refuse("secrets", format!("{entry} is no secret from a file of the project"), "declare it with file: ./PATH"));
+        };
+        let target = entry.get("target").and_then(Value::as_str).unwrap_or(name);
+        let target = if target.starts_with('/') { target.to_owned() } else { format!("/run/secrets/{target}") };
+        Ok(Volume { source: VolumeSource::Secret(name.to_owned()), target, is_read_only: true })
     }
 
     fn volume(&self, entry: &Value) -> Result<Volume, DeployError> {
@@ -200,6 +231,7 @@ impl Service<'_> {
         let source = match source.strip_prefix("/var").unwrap_or(source) {
             "/run/dstack.sock" | "/run/dstack/dstack.sock" => VolumeSource::Socket,
             "/run/dstack" => VolumeSource::SocketFolder,
+            UTIL_FOLDER => VolumeSource::Util,
             _ if source.is_empty()
                 || source.starts_with('.')
                 || source.contains(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c)) =>
@@ -301,7 +333,7 @@ mod tests {
             ("devices: [/dev/nsm]", "has no devices"),
             ("network_mode: host", "share one loopback"),
             ("pid: host", "namespaces of its own"),
-            ("secrets: [a]", "outside the measured one"),
+            ("configs: [a]", "outside the measured one"),
             ("mem_limit: 1g", "does not support it"),
             ("volumes: ['data:/data']", "the volume data would not survive the enclave"),
             ("volumes: ['/etc:/host']", "an enclave has no /etc"),
@@ -311,7 +343,7 @@ mod tests {
             ("ports: ['1:3128']", "port 3128 is also that of the enclave's proxy"),
             ("ports: ['1:80']\n  b:\n    image: IMAGE\n    expose: [80]", "line 7: services.b.expose: port 80 is also that of a"),
             ("ports: ['1:80', '1:81']", "port 1 is published twice"),
-            ("environment: [A=$SEALED]", "uses SEALED, and an enclave has no sealed environment"),
+            ("environment: [A=$SEALED]", "uses SEALED, and an enclave has no environment file of dstack"),
             ("environment: [A]", "services.a.environment: has a form"),
             ("command: echo 'a", "services.a.command: has a form"),
             ("x-dstack: {egress: ['*.example:443']}", "is no HOST:PORT"),

@@ -14,6 +14,8 @@ use super::process::Process;
 use super::wait::until;
 use super::{Cluster, FORMING};
 
+const UTIL_CONFIG: &str = "util.toml";
+
 #[derive(Debug)]
 pub struct Agent {
     process: Process,
@@ -43,7 +45,10 @@ impl Agent {
     /// [`ClusterError::Ended`] with the agent's log if it gets no keys.
     pub fn start(cluster: &Cluster, spec: &AgentSpec<'_>) -> Result<Self, ClusterError> {
         let [config, _, socket, state_dir] = files(cluster, spec.name);
-        std::fs::write(&config, config_text(cluster, spec, &socket, &state_dir)).map_err(|error| ClusterError::file(&config, error))?;
+        let texts = config_texts(cluster, spec, &socket, &state_dir);
+        for (file, text) in [config, socket.with_extension(UTIL_CONFIG)].into_iter().zip(texts) {
+            std::fs::write(&file, text).map_err(|error| ClusterError::file(&file, error))?;
+        }
         Self::start_configured(cluster, spec.name, &[])
     }
 
@@ -73,6 +78,12 @@ impl Agent {
     #[must_use]
     pub fn tappd_socket(&self) -> PathBuf {
         self.socket.with_extension("tappd")
+    }
+
+    /// Settings with which `dstack-util` takes its evidence from this agent. In a real guest, the build puts them beside that program.
+    #[must_use]
+    pub fn util_config(&self) -> PathBuf {
+        self.socket.with_extension(UTIL_CONFIG)
     }
 
     #[must_use]
@@ -129,7 +140,8 @@ pub(crate) fn check_values(file: &Path) -> Result<Vec<(String, String)>, Cluster
     kcvs.iter().map(|(class, kcv)| Ok((class.clone(), kcv.as_str().ok_or_else(wrong)?.to_owned()))).collect()
 }
 
-fn config_text(cluster: &Cluster, spec: &AgentSpec<'_>, socket: &Path, state_dir: &Path) -> String {
+/// The settings of the agent, and those of `dstack-util` beside it.
+fn config_texts(cluster: &Cluster, spec: &AgentSpec<'_>, socket: &Path, state_dir: &Path) -> [String; 2] {
     let quoted = |path: &Path| format!("{:?}", path.display().to_string());
     let urls: Vec<String> = cluster.kms_urls().split(',').map(|url| format!("{url:?}")).collect();
     let roots: Vec<String> = cluster.device.roots().iter().map(|path| quoted(path)).collect();
@@ -137,16 +149,15 @@ fn config_text(cluster: &Cluster, spec: &AgentSpec<'_>, socket: &Path, state_dir
     let dstack = cluster.dstack_urls();
     let dstack_urls = if dstack.is_empty() { String::new() } else { format!("dstack_urls = {dstack:?}\n") };
     let boot = format!("[boot]\n{}{}", member("app_id", spec.app_id), member("instance_seed", spec.instance_seed));
-    format!(
-        "device = {:?}\napp_compose = {}\nkms_urls = [{}]\n{dstack_urls}state_dir = {}\n\n[api]\nsocket = {}\ntappd_socket = {}\nsocket_mode = \"0600\"\n\n\
-         [trust]\nsoftware_roots = [{}]\ncollateral = {}\n\n[log]\nformat = \"pretty\"\n\n{boot}",
+    let (compose, urls) = (quoted(&spec.app.compose), urls.join(", "));
+    let trust = format!("[trust]\nsoftware_roots = [{}]\ncollateral = {}\n", roots.join(", "), quoted(&cluster.device.collateral()));
+    let agent = format!(
+        "device = {:?}\napp_compose = {compose}\nkms_urls = [{urls}]\n{dstack_urls}state_dir = {}\n\n\
+         [api]\nsocket = {}\ntappd_socket = {}\nsocket_mode = \"0600\"\n\n{trust}\n[log]\nformat = \"pretty\"\n\n{boot}",
         spec.device.map_or_else(|| cluster.device.text(spec.machine), str::to_owned),
-        quoted(&spec.app.compose),
-        urls.join(", "),
         quoted(state_dir),
         quoted(socket),
         quoted(&socket.with_extension("tappd")),
-        roots.join(", "),
-        quoted(&cluster.device.collateral()),
-    )
+    );
+    [agent, format!("device = {:?}\ncompose = {compose}\nkms_urls = [{urls}]\n\n{trust}", format!("agent:{}", socket.display()))]
 }

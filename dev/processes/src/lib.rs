@@ -23,6 +23,7 @@ mod plan;
 mod ports;
 pub mod process;
 mod recovery;
+mod sealed_files;
 mod small_disk;
 mod spec;
 mod wait;

@@ -89,6 +89,7 @@ fn run_steps(examples: &Path, keep: bool, interrupted: &Receiver<()>) -> anyhow:
     ensure!(before.same(&after), "the keys differ: {} before, {} after", before.text(), after.text());
     progress.detail("the same keys as before");
 
+    api_key(&progress, &cluster, &web)?;
     refused(&progress, &cluster, examples, &web)?;
 
     cluster.node(leader).start()?;
@@ -102,6 +103,20 @@ fn run_steps(examples: &Path, keep: bool, interrupted: &Receiver<()>) -> anyhow:
     }
     drop(cluster);
     progress.step("all processes ended in order; nothing is left behind")
+}
+
+/// Shows that an app opens what its owner has sealed for it.
+fn api_key(progress: &Progress<'_>, cluster: &Cluster, web: &App) -> anyhow::Result<()> {
+    let [plain, opened] = ["api-key.txt", "api-key.opened"].map(|name| cluster.dir().join(name));
+    std::fs::write(&plain, "sk-demo-0123456789")?;
+    process::run(cluster.secret("seal", "api-key", &web.app_id)?.arg("--in").arg(&plain))?;
+    progress.step("web-db's owner sealed an API key for it, with the pin alone: an age file that no node can read")?;
+
+    let agent = Agent::start(cluster, &dev::instance(web, "web-secret"))?;
+    process::run(&mut cluster.open(&agent, "api-key", &opened)?)?;
+    agent.stop()?;
+    ensure!(std::fs::read(&opened)? == std::fs::read(&plain)?, "the app has opened another API key");
+    progress.step("web-db opened it: the two nodes recorded the request, and each gave its part of the file's key")
 }
 
 /// Shows that an agent is refused after one byte of its compose file changed.

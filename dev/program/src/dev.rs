@@ -220,6 +220,7 @@ pub fn variables(cluster: &mut Cluster, app: &App, agent: &Agent) -> anyhow::Res
         ("TAPPD_SIMULATOR_ENDPOINT", text(&agent.tappd_socket())),
         ("AGENT_SOCK", text(agent.socket())),
         ("TAPPD_SOCK", text(&agent.tappd_socket())),
+        ("UTIL_CONFIG", text(&agent.util_config())),
         ("APP_ID", app.app_id.clone()),
         ("KMS", dstack_urls.first().context("the nodes serve no guests of dstack")?.clone()),
         ("ADMIN_URLS", admin_urls.join(",")),

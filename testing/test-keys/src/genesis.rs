@@ -79,5 +79,6 @@ pub fn policy(compose_hash: [u8; 32], os_image: [u8; 32]) -> AppPolicy {
         ask_authority: false,
         boot_only: vec![],
         gpu: GpuRules::default(),
+        min_file_versions: Default::default(),
     }
 }

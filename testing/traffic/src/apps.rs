@@ -81,5 +81,6 @@ fn policy(name: String) -> AppPolicy {
         ask_authority: false,
         boot_only: Vec::new(),
         gpu: GpuRules::default(),
+        min_file_versions: Default::default(),
     }
 }

@@ -16,6 +16,7 @@ use dstack_protocol::codec::sha256;
 use serde_json::Value;
 
 use self::document::{FILE_BYTES_MAX, Options, compose, not_a_compose, require_pinned};
+pub(crate) use self::show::named;
 use crate::failure::{CommandResult, Failure};
 use crate::{env_file, files, gpu_policy};
 

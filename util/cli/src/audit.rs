@@ -3,6 +3,7 @@
 //! The rules of a log belong to the audit crate, and its file format to the storage crate. Source: ADR 0006, ADR 0051.
 
 mod archive;
+pub(crate) mod openings;
 pub(crate) mod prune;
 pub(crate) mod remote;
 mod replay;

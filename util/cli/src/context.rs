@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::Resettable;
 use clap::error::{ContextKind, ErrorKind};
-use clap::{ArgMatches, Args, Subcommand};
+use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::ClusterFolder;
@@ -107,6 +107,16 @@ pub(crate) fn matches(command: clap::Command) -> Result<ArgMatches, Failure> {
     Ok(context.apply(command).get_matches())
 }
 
+/// Arguments from the environment or from the context alone, for a command that usually needs no cluster.
+pub(crate) fn remembered<A: Args + FromArgMatches>() -> Result<Option<A>, Failure> {
+    let command = A::augment_args(clap::Command::new("dstack"));
+    let parse = |command: clap::Command| A::from_arg_matches(&command.try_get_matches_from(["dstack"]).ok()?).ok();
+    match parse(command.clone()) {
+        None => Ok(Context::load()?.and_then(|context| parse(context.apply(command)))),
+        of_environment => Ok(of_environment),
+    }
+}
+
 pub(crate) fn run(command: Command) -> CommandResult {
     let path = file().ok_or_else(|| Failure::usage("there is no place for the context file", "set HOME or DSTACK_CONTEXT"))?;
     match command {
@@ -115,8 +125,8 @@ pub(crate) fn run(command: Command) -> CommandResult {
             let none = || Failure::wrong(format!("there is no context in {}", path.display()), "run `dstack context set --genesis DIR`");
             Context::load()?.ok_or_else(none)?.describe(&path)
         }
-        Command::Clear if files::holds_secret_key(&path) => {
-            Err(Failure::usage(format!("{} holds a secret key, which would be lost", path.display()), "check the path of the context"))
+        Command::Clear if path.is_file() && !files::read(&path, FILE_BYTES_MAX).is_ok_and(|old| is_context(&old)) => {
+            Err(Failure::usage(format!("{} is no context, and its content would be lost", path.display()), "check the path of the context"))
         }
         Command::Clear => match std::fs::remove_file(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -141,8 +151,13 @@ fn set(context: Context, path: &Path) -> CommandResult {
     }
     let text = toml::to_string(&context).map_err(|error| Failure::usage(error.to_string(), "give paths in UTF-8"))?;
     path.parent().map(files::make_folder).transpose()?;
-    files::replace(path, text.as_bytes())?;
+    files::overwrite(path, text.as_bytes(), is_context)?;
     Ok(shown)
+}
+
+/// Whether a file is a context, even a damaged one.
+fn is_context(file: &[u8]) -> bool {
+    std::str::from_utf8(file).is_ok_and(|text| text.is_empty() || text.lines().any(|line| line.starts_with("genesis")))
 }
 
 impl Context {

@@ -48,12 +48,12 @@ pub(crate) fn read_secret(path: &Path, bytes_max: usize) -> Result<SecretBytes, 
 
 /// Writes a new file; refuses to replace one.
 pub(crate) fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
-    write_whole(path, bytes, 0o644, link_new)
+    write_whole(path, |file| file.write_all(bytes), 0o644, link_new)
 }
 
 /// Writes a new file that only its owner may read.
 pub(crate) fn write_secret(path: &Path, bytes: &SecretBytes) -> Result<(), Failure> {
-    bytes.expose(|bytes| write_whole(path, bytes, 0o600, link_new))
+    bytes.expose(|bytes| write_whole(path, |file| file.write_all(bytes), 0o600, link_new))
 }
 
 /// Writes a file in place of what was there, unless that is a secret key. A name that the user chose takes [`overwrite`].
@@ -68,7 +68,12 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
         return Err(Failure::usage(what, "name another file; no flag overwrites a key"));
     }
     let target = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    write_whole(&target, bytes, old.map_or(0o644, |old| old.mode() & 0o777), |draft, path| std::fs::rename(draft, path))
+    write_whole(
+        &target,
+        |file| file.write_all(bytes),
+        old.map_or(0o644, |old| old.mode() & 0o777),
+        |draft, path| std::fs::rename(draft, path),
+    )
 }
 
 /// Writes a file that the user has named, and may have mistyped. It replaces only an earlier output of the command, which `is_own` recognizes.
@@ -81,16 +86,26 @@ pub(crate) fn overwrite(path: &Path, bytes: &[u8], is_own: impl Fn(&[u8]) -> boo
     replace(path, bytes)
 }
 
+/// Writes a file of any size in place of what was there. The caller has checked that nothing is lost.
+pub(crate) fn replace_streamed(path: &Path, fill: impl FnOnce(&mut File) -> io::Result<()>) -> Result<(), Failure> {
+    write_whole(path, fill, 0o644, |draft, path| std::fs::rename(draft, path))
+}
+
 /// Creates a folder, unless it exists.
 pub(crate) fn make_folder(path: &Path) -> Result<(), Failure> {
     std::fs::create_dir_all(path).map_err(|error| Failure::unable(format!("cannot make {}: {error}", path.display()), "check the path"))
 }
 
 /// Writes a draft beside `path`, and has `publish` give it its name. A full disk or a crash thus leaves no half file under that name.
-fn write_whole(path: &Path, bytes: &[u8], mode: u32, publish: fn(&Path, &Path) -> io::Result<()>) -> Result<(), Failure> {
+fn write_whole(
+    path: &Path,
+    fill: impl FnOnce(&mut File) -> io::Result<()>,
+    mode: u32,
+    publish: fn(&Path, &Path) -> io::Result<()>,
+) -> Result<(), Failure> {
     let write = |draft: &Path| {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(draft)?;
-        file.write_all(bytes)?;
+        fill(&mut file)?;
         file.sync_all()?;
         publish(draft, path)
     };
@@ -116,7 +131,7 @@ fn link_new(draft: &Path, path: &Path) -> io::Result<()> {
 }
 
 /// Whether the file begins like the key file of an operator or a custodian.
-pub(crate) fn holds_secret_key(path: &Path) -> bool {
+fn holds_secret_key(path: &Path) -> bool {
     let marks = [SECRET_PREFIX, "DSTACK-CUSTODIAN-KEY-", "age-encryption.org/", "-----BEGIN AGE ENCRYPTED"];
     let begins_with = |mark: &str| {
         let mut beginning = vec![0; mark.len()];

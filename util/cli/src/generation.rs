@@ -17,7 +17,7 @@ use crate::policy::entry::{self, ActionArguments};
 use crate::table::table;
 
 pub(crate) const HELP: &str =
-    "A generation is one set of the three roots; dstack calls its number the root epoch. Each step takes k approvals and
+    "A generation is one set of the four roots; dstack calls its number the root epoch. Each step takes k approvals and
 the timelock. The order is: new, the custodians' proofs, move, move --at-once, destroy. Read docs/generations.md first,
 because a move changes every key of every app.
 

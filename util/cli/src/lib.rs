@@ -33,7 +33,7 @@ mod gpu_policy;
 mod landmark;
 mod node_tcb;
 mod nodes;
-#[cfg(not(all(feature = "age", feature = "chain")))]
+#[cfg(not(feature = "chain"))]
 mod not_built;
 mod operator;
 mod output_folder;
@@ -41,6 +41,8 @@ mod policy;
 mod recover;
 mod rehearsal;
 mod revocations_seen;
+mod sealed_file;
+mod secret;
 mod table;
 mod version;
 mod waiting;
@@ -97,7 +99,10 @@ enum Command {
     /// Replace the roots by new ones, and move the apps to them.
     #[command(subcommand, after_help = generation::HELP)]
     Generation(generation::Command),
-    /// Seal an app's environment, and manage the public key that it is encrypted to.
+    /// Seal secrets and model weights, so that only the code that you name can open them.
+    #[command(subcommand, after_help = secret::HELP)]
+    Secret(secret::Command),
+    /// Seal an app's environment in dstack's own format, and manage the public key that it is encrypted to.
     #[command(subcommand)]
     Env(env::Command),
     /// Measure, lock, list and inspect apps.
@@ -170,6 +175,7 @@ fn dispatch(arguments: Arguments) -> CommandResult {
         #[cfg(not(feature = "chain"))]
         Command::Chain(_) => Err(not_built::failure("chain")),
         Command::Generation(command) => generation::run(command),
+        Command::Secret(command) => secret::run(command),
         Command::Env(command) => env::run(command),
         Command::App(command) => app::run(command),
         Command::Build(arguments) => build::run(&arguments),

@@ -154,6 +154,11 @@ impl OperatorKey {
         PinRequest { operator, sig, pin }
     }
 
+    /// Signs a sealed file. That changes nothing in a cluster, so nobody is asked to confirm it.
+    pub(crate) fn sign_file(&self, digests: dstack_sealed::Digests) -> dstack_sealed::Signature {
+        dstack_sealed::Signature::sign(digests, &Secret::take(&mut self.key.to_bytes()))
+    }
+
     fn line(&self) -> String {
         format!("public_key={}\n", hex::encode(self.public_key()))
     }

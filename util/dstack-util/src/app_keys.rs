@@ -155,7 +155,7 @@ impl AppKeys {
 
     /// Atomically creates or replaces a file of mode 0600.
     pub fn write(&self, file: &Path) -> Result<(), FileError> {
-        self.document().expose(|bytes| files::write_output(file, bytes, 0o600))
+        self.document().expose(|bytes| files::write(file, bytes, 0o600))
     }
 
     /// Parses a document of any dstack version. Error messages never quote its content.

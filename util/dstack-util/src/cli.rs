@@ -3,11 +3,18 @@
 //! Names and defaults are dstack's wherever dstack has them.
 //! Source: dstack/util-and-deploy.md §1.
 
+mod connection;
+mod sealed;
+
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
 use crate::forward::{Listen, Publish, Share, Target};
+
+pub(crate) use self::connection::given;
+pub use self::connection::{Connection, GetKeys};
+pub use self::sealed::{Decrypt, Encrypt, Open, OpenSecrets, public_key};
 
 /// The command line.
 #[derive(Debug, Parser)]
@@ -283,6 +290,15 @@ pub enum Command {
                             --compose app-compose.json -o .appkeys.json"
     )]
     GetKeys(Box<GetKeys>),
+    /// Decrypt a file that its owner has sealed for this app; no node sees its key
+    #[command(after_help = sealed::OPEN_HELP)]
+    Open(Box<Open>),
+    /// Open the secrets that the measured compose file lists; the output of `dstack build` runs this before the services
+    OpenSecrets(Box<OpenSecrets>),
+    /// Encrypt a file to an app's env key, in dstack's format; `dstack secret seal` protects more
+    Encrypt(Encrypt),
+    /// Decrypt the output of `encrypt`, in a guest of that app
+    Decrypt(Decrypt),
     /// Forward an enclave's connections, and publish its ports; runs on the enclave's parent
     #[command(after_help = "A CONNECT proxy. Inside the enclave: get-keys --proxy vsock:3:3128. Exits on SIGINT or SIGTERM.\n\n\
                             Example: dstack-util forward --listen vsock:3128 --allow kms-1:12001 --allow kms-2:12001")]
@@ -427,118 +443,4 @@ pub struct Setup {
     /// Log filter on standard error
     #[arg(long, default_value = "info")]
     pub log: String,
-}
-
-/// Arguments of `get-keys`.
-#[derive(Debug, Args)]
-pub struct GetKeys {
-    /// A node, https://host:port; several are tried in order
-    #[arg(short, long = "kms-url", value_delimiter = ',')]
-    pub kms_url: Vec<String>,
-    /// App id, 40 hex digits [default: from the compose file]
-    #[arg(long)]
-    pub app_id: Option<String>,
-    /// TEE device [default: detected]
-    #[arg(long)]
-    pub device: Option<String>,
-    /// Protocol: native (client mode) or dstack (legacy mode) [default: native if the compose file pins the cluster]
-    #[arg(long)]
-    pub mode: Option<String>,
-    /// Root CA certificate of the KMS, PEM; authenticates the first connection in mode dstack
-    #[arg(long)]
-    pub root_ca: Option<PathBuf>,
-    /// Event log of an emulated guest
-    #[arg(long)]
-    pub events: Option<PathBuf>,
-    /// Accept keys from any KMS if --compose pins none, which trusts the network with the keys
-    #[arg(long)]
-    pub insecure_unpinned_kms: bool,
-    /// File with the launch ticket, for apps that require one
-    #[arg(long)]
-    pub launch_ticket_file: Option<PathBuf>,
-    /// Fetch the keys of this earlier generation of the roots and of app epoch 0, to open data from before a move
-    #[arg(long)]
-    pub root_epoch: Option<u32>,
-    /// The measured app-compose.json: its member dstack_kms pins the cluster, key_provider_id the root CA of mode dstack
-    #[arg(long)]
-    pub compose: Option<PathBuf>,
-    /// Output file, mode 0600 [default: standard output]
-    #[arg(short, long)]
-    pub output: Option<PathBuf>,
-    /// File of key check values [default: the output's name with .kcv.json]
-    #[arg(long)]
-    pub kcv_file: Option<PathBuf>,
-    /// Folder with the cluster's genesis.bin and roster.bin, by which its present nodes are found; it needs no trust
-    #[arg(long)]
-    pub cluster_dir: Option<PathBuf>,
-    /// Keys to fetch [default: disk,env,k256]
-    #[arg(long = "key-class", value_delimiter = ',')]
-    pub key_classes: Vec<String>,
-    /// Route to the nodes: direct, vsock:3:3128 from an enclave, or http://host:port [default: HTTPS_PROXY and NO_PROXY, else direct]
-    #[arg(long)]
-    pub proxy: Option<String>,
-    /// DER file of a software root to trust for the nodes' evidence; never use in production
-    #[arg(long = "software-root")]
-    pub software_roots: Vec<PathBuf>,
-    /// Collateral bundle for verifying TDX nodes
-    #[arg(long)]
-    pub collateral: Option<PathBuf>,
-    /// Allowed node measurement, hex; if none is given, only the pin authenticates the cluster
-    #[arg(long = "node-measurement")]
-    pub node_measurements: Vec<String>,
-    /// How long to retry transient failures, in seconds [default: 60]
-    #[arg(long)]
-    pub patience_s: Option<u64>,
-    /// Use only the given nodes, and do not discover the other nodes of the pinned cluster
-    #[arg(long)]
-    pub no_discovery: bool,
-    /// TOML file with the same settings
-    #[arg(long)]
-    pub config: Option<PathBuf>,
-    /// Check the settings, print the effective values, and exit
-    #[arg(long)]
-    pub check_config: bool,
-    /// Log filter on standard error
-    #[arg(long, default_value = "warn")]
-    pub log: String,
-}
-
-impl GetKeys {
-    /// Flags as dotted keys with TOML values.
-    #[must_use]
-    pub fn flags(&self) -> Vec<(&'static str, String)> {
-        let text = |text: &str| toml::Value::String(text.to_owned()).to_string();
-        let path = |path: &PathBuf| text(&path.to_string_lossy());
-        let list = |items: Vec<String>| format!("[{}]", items.join(", "));
-        let mut flags = Vec::new();
-        if !self.kms_url.is_empty() {
-            flags.push(("kms_urls", list(self.kms_url.iter().map(|url| text(url)).collect())));
-        }
-        flags.extend(self.app_id.as_ref().map(|id| ("app_id", text(id))));
-        flags.extend(self.device.as_ref().map(|device| ("device", text(device))));
-        flags.extend(self.mode.as_ref().map(|mode| ("mode", text(mode))));
-        flags.extend(self.root_ca.as_ref().map(|file| ("root_ca", path(file))));
-        flags.extend(self.launch_ticket_file.as_ref().map(|file| ("launch_ticket_file", path(file))));
-        flags.extend(self.root_epoch.map(|epoch| ("root_epoch", epoch.to_string())));
-        flags.extend(self.events.as_ref().map(|file| ("events", path(file))));
-        flags.extend(self.compose.as_ref().map(|file| ("compose", path(file))));
-        flags.extend(self.output.as_ref().map(|file| ("output", path(file))));
-        flags.extend(self.kcv_file.as_ref().map(|file| ("kcv_file", path(file))));
-        flags.extend(self.cluster_dir.as_ref().map(|folder| ("cluster_dir", path(folder))));
-        if !self.key_classes.is_empty() {
-            flags.push(("key_classes", list(self.key_classes.iter().map(|name| text(name)).collect())));
-        }
-        if !self.software_roots.is_empty() {
-            flags.push(("trust.software_roots", list(self.software_roots.iter().map(path).collect())));
-        }
-        flags.extend(self.collateral.as_ref().map(|file| ("trust.collateral", path(file))));
-        if !self.node_measurements.is_empty() {
-            flags.push(("trust.node_measurements", list(self.node_measurements.iter().map(|hex| text(hex)).collect())));
-        }
-        flags.extend(self.proxy.as_ref().map(|proxy| ("proxy", text(proxy))));
-        flags.extend(self.patience_s.map(|seconds| ("patience_s", seconds.to_string())));
-        flags.extend(self.insecure_unpinned_kms.then(|| ("insecure_unpinned_kms", "true".to_owned())));
-        flags.extend(self.no_discovery.then(|| ("discover", "false".to_owned())));
-        flags
-    }
 }

@@ -2,9 +2,10 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use dstack_secret::SecretBytes;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use serde::de::{DeserializeOwned, Error as _};
@@ -81,10 +82,19 @@ pub fn make_folder_of(path: &Path) -> Result<(), FileError> {
     }
 }
 
-/// As [`write()`], for a name that a user chose. dstack's scripts replace earlier outputs, so only files that no subcommand of dstack's
-/// writes are refused.
+/// As [`write()`], for a name that a user chose, and may have mistyped.
+///
+/// dstack's scripts replace their earlier outputs, so that must succeed. A file that only its owner may read is probably a key, which
+/// nothing can make again. It is kept under the first free name `FILE.~N~`.
 pub fn write_output(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
     require_replaceable(path)?;
+    let is_private = path.symlink_metadata().is_ok_and(|old| old.is_file() && old.len() > 0 && old.mode() & 0o077 == 0);
+    if is_private && !read(path, bytes.len() as u64).map(SecretBytes::take).is_ok_and(|old| old.expose(|old| old == bytes)) {
+        let mut names = (1u32..).map(|number| path.with_added_extension(format!("~{number}~")));
+        let kept = names.find(|name| name.symlink_metadata().is_err()).expect("no folder has that many files");
+        fs::hard_link(path, &kept).or_else(|_| fs::rename(path, &kept)).map_err(|error| FileError::system("keep", path, &error))?;
+        let _closed_pipe = writeln!(io::stderr(), "note: the former {} is kept as {}", path.display(), kept.display());
+    }
     write(path, bytes, mode)
 }
 
@@ -100,6 +110,54 @@ pub fn require_replaceable(path: &Path) -> Result<(), FileError> {
         return Err(FileError::Occupied { path: path.to_owned() });
     }
     Ok(())
+}
+
+/// A private file that gets its name only when it is published, and is removed otherwise.
+#[derive(Debug)]
+pub struct Draft {
+    file: File,
+    hidden: PathBuf,
+    path: PathBuf,
+}
+
+impl Draft {
+    /// Begins a file for a name that a user chose. A pipe or a device is refused, because nothing written to it can be taken back.
+    pub fn of(path: &Path) -> Result<Self, FileError> {
+        if path.symlink_metadata().is_ok_and(|old| !old.is_file()) {
+            return Err(FileError::NotAFile { path: path.to_owned() });
+        }
+        require_replaceable(path)?;
+        let hidden = path.with_file_name(format!(".dstack-util-{:x}", getrandom::u64().unwrap_or_default()));
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&hidden);
+        Ok(Self { file: file.map_err(|error| FileError::system("write", path, &error))?, hidden, path: path.to_owned() })
+    }
+
+    /// Whether it lies in a tmpfs or a ramfs.
+    pub fn is_in_memory(&self) -> bool {
+        const MAGICS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
+        rustix::fs::fstatfs(&self.file).is_ok_and(|system| MAGICS.contains(&(system.f_type as u32)))
+    }
+
+    pub fn publish(self) -> Result<(), FileError> {
+        let renamed = self.file.sync_all().and_then(|()| fs::rename(&self.hidden, &self.path));
+        renamed.map_err(|error| FileError::system("write", &self.path, &error))
+    }
+}
+
+impl io::Write for Draft {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        let _gone_if_published = fs::remove_file(&self.hidden);
+    }
 }
 
 /// Atomically creates or replaces a file with the permissions `mode`.
@@ -137,7 +195,11 @@ mod tests {
             assert_eq!(fs::read_to_string(&path).unwrap(), precious);
         }
         fs::write(&path, "{}").unwrap();
-        write_output(&path, b"new", 0o600).unwrap();
+        for key in ["first", "second", "second", "third"] {
+            write_output(&path, key.as_bytes(), 0o600).unwrap();
+        }
+        let kept = [1, 2, 3].map(|number| fs::read_to_string(dir.path().join(format!("out.~{number}~"))).ok());
+        assert_eq!(kept, [Some("first".to_owned()), Some("second".to_owned()), None]);
     }
 
     #[test]

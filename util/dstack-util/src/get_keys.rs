@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use dstack_attest::wire::{Attestation, PlatformEvidence};
+use dstack_client::sealed::SealedError;
 use dstack_client::{ClientError, EvidenceOf, KcvStore, KmsClient, Pin, PinError, Records};
 use dstack_env::Epochs;
 use dstack_protocol::authorization::LaunchTicket;
@@ -21,9 +22,13 @@ use dstack_tee::{Boot, SharedDevice, TeeError};
 use crate::app_keys::AppKeys;
 use crate::config::{Config, Mode};
 use crate::dstack_kms::{self, AppKeyQuery, DstackKmsError, FetchedKeys};
+use crate::host_api::HostUrl;
 use crate::machine::Machine;
 use crate::pinned::Pinned;
 use crate::published::Published;
+
+/// Where dstack's SDKs look for the guest agent.
+const AGENT_SOCKETS: [&str; 4] = ["/var/run/dstack/dstack.sock", "/var/run/dstack.sock", "/run/dstack/dstack.sock", "/run/dstack.sock"];
 
 /// Exit statuses, as `--help` lists them.
 pub mod exit {
@@ -51,7 +56,8 @@ pub fn status(error: &anyhow::Error) -> u8 {
     match error.downcast_ref::<ClientError>() {
         Some(ClientError::Kcv(_) | ClientError::Partials { .. } | ClientError::Key(_)) => exit::WRONG_KEY,
         Some(error) if error.retryable() => exit::UNAVAILABLE,
-        Some(ClientError::Refused { .. }) => exit::REFUSED,
+        Some(ClientError::Sealed(SealedError::Io { .. })) => exit::FAILED,
+        Some(ClientError::Refused { .. } | ClientError::Sealed(_)) => exit::REFUSED,
         _ => exit::FAILED,
     }
 }
@@ -80,21 +86,42 @@ fn mode_of(config: &Config, compose: Option<&[u8]>) -> anyhow::Result<(Mode, Opt
     }
 }
 
-async fn native(config: &Config, now: Now, compose: Vec<u8>, pin: Pin) -> anyhow::Result<AppKeys> {
-    let (text, events, app_id) = (config.device.clone(), config.events.clone(), config.app_id);
-    // The device blocks.
-    let measured = tokio::task::spawn_blocking(move || OwnIdentity::measure(text.as_deref(), events, compose, app_id)).await;
-    let own = measured.context("the device's thread failed")??;
-    tracing::info!(app_id = %own.app_id, platform = own.device.platform().name(), software = own.device.is_software(), "machine measured");
-    if let Some(wanted) = config.app_id.filter(|wanted| *wanted != own.app_id) {
-        bail!("the evidence names app {}, --app-id is {wanted}", own.app_id);
+/// This machine as a client of the pinned cluster.
+pub(crate) struct Guest {
+    pub(crate) client: KmsClient,
+    /// The measured document.
+    pub(crate) compose: Vec<u8>,
+    pub(crate) app_id: AppId,
+    /// Empty in an enclave: all enclaves of an app share its disk key.
+    instance_id: Vec<u8>,
+}
+
+impl Guest {
+    /// Reads this machine's identity from its own evidence, and prepares a client.
+    pub(crate) async fn connect(config: &Config, now: Now, compose: Vec<u8>, pin: Pin) -> anyhow::Result<Self> {
+        let evidence_of = evidence_source(config, Some(compose.clone())).await?;
+        let own = Arc::clone(&evidence_of);
+        let evidence = tokio::task::spawn_blocking(move || own([0; 64])).await.context("the device's thread failed")?;
+        let (app_id, instance_id) = identity_in(&evidence.map_err(anyhow::Error::msg)?, &compose)?;
+        tracing::info!(%app_id, "machine measured");
+        if let Some(wanted) = config.app_id.filter(|wanted| *wanted != app_id) {
+            bail!("the evidence names app {app_id}, --app-id is {wanted}");
+        }
+
+        let records = Records::open(pin.cluster_id, config.cluster_dir.as_deref(), None);
+        let mut material = config.trust.material().context("cannot judge the evidence of nodes")?;
+        dstack_client::collateral::renew(&mut material, &config.kms_urls, &config.route, &now).await;
+        let verifier = config.trust.verifier_from(material, Some(&records)).context("cannot judge the evidence of nodes")?;
+        let kcvs = config.kcv_file.as_ref().map(KcvStore::new);
+        let client =
+            KmsClient::new(pin, config.kms_urls.clone(), config.settings, verifier, now, evidence_of, kcvs)?.by(config.route.clone());
+        Ok(Self { client: client.with_records(records).with_launch_ticket(launch_ticket(config)?), compose, app_id, instance_id })
     }
-    let evidence_of = evidence_of(&own.device);
-    let kcvs = config.kcv_file.as_ref().map(KcvStore::new);
-    let records = Records::open(pin.cluster_id, config.cluster_dir.as_deref(), None);
-    let verifier = config.trust.verifier_with(Some(&records)).context("cannot judge the evidence of nodes")?;
-    let client = KmsClient::new(pin, config.kms_urls.clone(), config.settings, verifier, now, evidence_of, kcvs)?.by(config.route.clone());
-    let client = client.with_records(records).following_generations().with_launch_ticket(launch_ticket(config)?);
+}
+
+async fn native(config: &Config, now: Now, compose: Vec<u8>, pin: Pin) -> anyhow::Result<AppKeys> {
+    let own = Guest::connect(config, now, compose, pin).await?;
+    let client = own.client.following_generations();
     let key_request =
         |class: &KeyClass| KeyRequest::new(*class, if *class == KeyClass::Disk { own.instance_id.clone() } else { Vec::new() });
     let key_requests: Vec<KeyRequest> = config.key_classes.iter().map(key_request).collect::<Result<_, _>>()?;
@@ -112,14 +139,11 @@ async fn dstack(config: &Config, now: Now, compose: Option<Vec<u8>>) -> anyhow::
     // Without a compose file only the arguments are measured, so `--root-ca` serves as the pin.
     let accepts_any = config.accept_unpinned_kms || config.root_ca.is_some();
     let pinned = compose.as_ref().map_or(Ok(Pinned::Any), |document| Pinned::kms_of(document, accepts_any))?;
-    let (text, events, app_id) = (config.device.clone(), config.events.clone(), config.app_id);
-    let opened = tokio::task::spawn_blocking(move || open(text.as_deref(), events, compose, app_id)).await;
-    let device = opened.context("the device's thread failed")??;
+    let evidence_of = evidence_source(config, compose).await?;
     let root_ca = match &config.root_ca {
         None => None,
         Some(file) => Some(fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?),
     };
-    let evidence_of = evidence_of(&device);
     let ticket = launch_ticket(config)?;
     let question = AppKeyQuery {
         urls: &config.kms_urls,
@@ -146,9 +170,26 @@ fn launch_ticket(config: &Config) -> anyhow::Result<Option<LaunchTicket>> {
     LaunchTicket::parse(text.trim_end_matches('\n')).with_context(|| file.display().to_string())
 }
 
-fn evidence_of(device: &SharedDevice) -> EvidenceOf {
-    let device = Arc::clone(device);
-    Arc::new(move |report_data| device.evidence(report_data).map_err(|error| error.to_string()))
+/// Opens the configured device, or turns to the guest agent.
+async fn evidence_source(config: &Config, compose: Option<Vec<u8>>) -> anyhow::Result<EvidenceOf> {
+    let socket = match config.device.as_deref() {
+        Some("agent") => {
+            let socket = AGENT_SOCKETS.into_iter().find(|socket| std::path::Path::new(socket).exists());
+            Some(socket.context("no guest agent is here; mount /var/run/dstack.sock, or give --device agent:SOCKET")?)
+        }
+        device => device.and_then(|device| device.strip_prefix("agent:")),
+    };
+    if let Some(socket) = socket {
+        let (socket, runtime) = (socket.to_owned(), tokio::runtime::Handle::current());
+        let attest = move |report_data| runtime.block_on(HostUrl::attest(&socket, report_data));
+        return Ok(Arc::new(move |report_data| attest(report_data).map_err(|error| format!("the guest agent gave no evidence: {error}"))));
+    }
+
+    let (text, events, app_id) = (config.device.clone(), config.events.clone(), config.app_id);
+    // The device blocks.
+    let opened = tokio::task::spawn_blocking(move || open(text.as_deref(), events, compose, app_id)).await;
+    let device = opened.context("the device's thread failed")??;
+    Ok(Arc::new(move |report_data| device.evidence(report_data).map_err(|error| error.to_string())))
 }
 
 /// Opens the device. An emulated guest is booted from its compose file, and an enclave's device is given the app id to claim.
@@ -174,29 +215,16 @@ fn open(
     Ok(device)
 }
 
-/// This machine's identity, read from its own evidence.
-struct OwnIdentity {
-    device: SharedDevice,
-    app_id: AppId,
-    /// Empty in an enclave: all enclaves of an app share its disk key.
-    instance_id: Vec<u8>,
-}
-
-impl OwnIdentity {
-    fn measure(text: Option<&str>, events: Option<std::path::PathBuf>, compose: Vec<u8>, app_id: Option<AppId>) -> anyhow::Result<Self> {
-        let file = sha256(&[&compose]);
-        let device = open(text, events, Some(compose), app_id)?;
-        let attestation = Attestation::decode(&device.evidence([0; 64])?).context("own evidence does not decode")?;
-        let payload =
-            |name: &str| attestation.runtime_events.iter().find(|event| event.event == name).map(|event| event.payload.as_slice());
-        let is_td = matches!(attestation.platform, PlatformEvidence::Tdx(_) | PlatformEvidence::GcpTdx(..));
-        // threshold.md §1.6: a pin counts because it is measured. In an enclave the file is part of the image.
-        if is_td && payload("compose-hash") != Some(&file) {
-            bail!("the compose file is not the measured one");
-        }
-        let app_id =
-            payload("app-id").and_then(|bytes| <[u8; 20]>::try_from(bytes).ok()).context("own evidence names no app: give --app-id")?;
-        let instance_id = payload("instance-id").unwrap_or_default().to_vec();
-        Ok(Self { device, app_id: AppId(app_id), instance_id })
+/// The app id and the instance id in this machine's own evidence.
+fn identity_in(evidence: &[u8], compose: &[u8]) -> anyhow::Result<(AppId, Vec<u8>)> {
+    let attestation = Attestation::decode(evidence).context("own evidence does not decode")?;
+    let payload = |name: &str| attestation.runtime_events.iter().find(|event| event.event == name).map(|event| event.payload.as_slice());
+    let is_td = matches!(attestation.platform, PlatformEvidence::Tdx(_) | PlatformEvidence::GcpTdx(..));
+    // threshold.md §1.6: a pin counts because it is measured. In an enclave the file is part of the image.
+    if is_td && payload("compose-hash") != Some(&sha256(&[compose])) {
+        bail!("the compose file is not the measured one");
     }
+    let app_id =
+        payload("app-id").and_then(|bytes| <[u8; 20]>::try_from(bytes).ok()).context("own evidence names no app: give --app-id")?;
+    Ok((AppId(app_id), payload("instance-id").unwrap_or_default().to_vec()))
 }

@@ -145,6 +145,14 @@ impl HostUrl {
         }
     }
 
+    /// Requests evidence from the guest agent at `socket`, which speaks the same protocol as a host.
+    pub async fn attest(socket: &str, report_data: [u8; 64]) -> Result<Vec<u8>, HostError> {
+        let agent = Self { endpoint: Endpoint::Unix(socket.to_owned()), path: String::new() };
+        let answer = agent.call("Attest", json!({ "report_data": hex::encode(report_data) }), SEALING_KEY_TIMEOUT).await?;
+        let evidence = answer.get("attestation").and_then(|text| hex::decode(text.as_str()?).ok());
+        evidence.ok_or_else(|| HostError::Answer { url: agent.to_string(), why: "no hex in attestation" })
+    }
+
     async fn call(&self, method: &str, body: Value, patience: Duration) -> Result<Value, HostError> {
         let unreachable = |what: String| HostError::Unreachable { url: self.to_string(), what };
         let work = async {

@@ -8,6 +8,7 @@
 //! | [`cli`] | command-line arguments |
 //! | [`setup`] | boot sequence of a dstack guest |
 //! | [`get_keys`], [`config`], [`system_proxy`] | `get-keys` and its settings |
+//! | [`open`], `progress` | `open` and `open-secrets`: sealed files |
 //! | [`dstack_kms`] | key retrieval in legacy mode |
 //! | [`pinned`] | the key provider that the compose file pins |
 //! | [`app_keys`], [`published`] | the keys file, and its public members in client mode |
@@ -30,8 +31,10 @@ pub mod gateway;
 pub mod get_keys;
 pub mod host_api;
 pub mod machine;
+pub mod open;
 pub mod pinned;
 pub mod program;
+mod progress;
 pub mod published;
 pub mod setup;
 pub mod show;

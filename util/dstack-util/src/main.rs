@@ -15,15 +15,15 @@ use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_runtime::hardening::{Hardening, harden};
 use dstack_runtime::shutdown::Shutdown;
 use dstack_runtime::telemetry::{LogFormat, eprint_line, flush_log, init_logging, init_service_logging};
-use dstack_util::cli::{Arguments, Command, GatewayRefresh, GetKeys, HostShared, Setup, Tee};
-use dstack_util::commands::{attestation, bytes, certificates, events, orphans};
+use dstack_util::cli::{Arguments, Command, Connection, GatewayRefresh, GetKeys, HostShared, Setup, Tee};
+use dstack_util::commands::{attestation, bytes, certificates, encryption, events, orphans};
 use dstack_util::config::{Config, load, settings};
 use dstack_util::forward::{self, Listen, Publish, Share, Target};
 use dstack_util::gateway::{self, Refresh, Refreshed};
 use dstack_util::host_api::{DEFAULT_URL, HostUrl};
 use dstack_util::machine::{Machine, events_below};
 use dstack_util::setup::host_shared::{self, SYS_CONFIG, SysConfig};
-use dstack_util::{files, get_keys, setup, show};
+use dstack_util::{files, get_keys, open, setup, show};
 
 /// Wipes freed memory, including the buffers of responses and documents that held keys.
 #[global_allocator]
@@ -81,8 +81,48 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::AttestJson { input, output } => attestation::to_json(input, output.as_deref()),
         Command::AttestStrip { input, output } => attestation::strip(input, output),
         Command::GetKeys(arguments) => get_keys(&arguments),
+        Command::Open(arguments) => {
+            let config = configure(&arguments.connection, &own_folder()?)?;
+            runtime()?.block_on(open::file(&arguments, &config, system_time()))
+        }
+        Command::OpenSecrets(arguments) => {
+            let folder = own_folder()?;
+            if let (Some(user_config), Some(compose)) = (&arguments.user_config, &arguments.connection.compose) {
+                open::unpack(user_config, compose, &folder)?;
+            }
+            let config = configure(&arguments.connection, &folder)?;
+            runtime()?.block_on(open::secrets(&arguments, &folder, &config, system_time()))
+        }
+        Command::Encrypt(arguments) => runtime()?.block_on(encryption::encrypt(&arguments, &system_time())),
+        Command::Decrypt(arguments) => {
+            harden(Hardening { lock_memory: false, inspectable: false });
+            encryption::decrypt(&arguments)
+        }
         Command::Forward { listen, allow, publish, share, log } => forward(&listen, allow, publish, share, &log),
     }
+}
+
+fn own_folder() -> anyhow::Result<std::path::PathBuf> {
+    Ok(std::env::current_exe().context("cannot find this program's folder")?.with_file_name(""))
+}
+
+/// Loads the settings, with those in `folder` unless the arguments name nodes, and prepares the process for secrets.
+fn configure(connection: &Connection, folder: &Path) -> anyhow::Result<Config> {
+    let beside = if connection.kms_url.is_empty() && connection.config.is_none() { open::settings_in(folder) } else { Vec::new() };
+    let config = Config::try_from(load(connection.config.clone(), &[beside, connection.flags()].concat())?.raw)?;
+    prepare(connection, &config).map(|()| config)
+}
+
+fn prepare(connection: &Connection, config: &Config) -> anyhow::Result<()> {
+    init_logging(LogFormat::Pretty, &connection.log)?;
+    // The software device measures its caller by looking at the process.
+    harden(Hardening { lock_memory: false, inspectable: config.device.as_deref().is_some_and(|device| device.starts_with("software:")) });
+    Ok(())
+}
+
+fn system_time() -> dstack_ratls::Now {
+    let clock = SystemClock::new();
+    Arc::new(move || clock.now())
 }
 
 fn open(tee: &Tee) -> anyhow::Result<Machine> {
@@ -252,7 +292,7 @@ fn forward(listen: &Listen, allow: Vec<Target>, publish: Vec<Publish>, share: Op
 }
 
 fn get_keys(arguments: &GetKeys) -> anyhow::Result<()> {
-    let loaded = load(arguments.config.clone(), &arguments.flags())?;
+    let loaded = load(arguments.connection.config.clone(), &arguments.flags())?;
     let (effective, inputs) = (loaded.effective(), loaded.raw.inputs());
     let config = Config::try_from(loaded.raw)?;
     if arguments.check_config {
@@ -263,12 +303,8 @@ fn get_keys(arguments: &GetKeys) -> anyhow::Result<()> {
         print!("{effective}");
         return Ok(());
     }
-    init_logging(LogFormat::Pretty, &arguments.log)?;
-    // The software device measures its caller by looking at the process.
-    harden(Hardening { lock_memory: false, inspectable: config.device.as_deref().is_some_and(|device| device.starts_with("software:")) });
-    let runtime = runtime()?;
-    let clock = SystemClock::new();
-    let keys = runtime.block_on(get_keys::run(&config, Arc::new(move || clock.now())))?;
+    prepare(&arguments.connection, &config)?;
+    let keys = runtime()?.block_on(get_keys::run(&config, system_time()))?;
     let document = keys.document();
     match &config.output {
         Some(file) => {

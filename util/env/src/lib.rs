@@ -7,6 +7,8 @@
 //! | --- | --- |
 //! | [`sealed`] | `.sealed-env`, the HPKE format of dstack 0.5.14, 0.6.4 and later |
 //! | [`encrypted`] | `.encrypted-env`, the earlier format |
+//! | [`stream`] | the files of `dstack-util encrypt` |
+//! | [`secrets`], [`dotenv`] | the measured list of sealed files, and the `.env` files among them |
 //! | `variables` | [`Environment`]: the plaintext of both formats, and the files that an app reads |
 //! | `allowed`, `rule` | [`AllowedEnvs`]: the names and values that the measured compose file permits |
 //! | [`members`] | the other members of that file, which the guest and the owner's tool check alike |
@@ -14,11 +16,14 @@
 #![forbid(unsafe_code)]
 
 mod allowed;
+pub mod dotenv;
 pub mod encrypted;
 mod error;
 pub mod members;
 mod rule;
 pub mod sealed;
+pub mod secrets;
+pub mod stream;
 mod variables;
 
 pub use allowed::AllowedEnvs;

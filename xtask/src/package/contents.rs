@@ -20,7 +20,7 @@ pub(super) struct Package {
 pub(super) const PACKAGES: &[Package] = &[
     Package {
         name: "dstack-cli",
-        programs: &["dstack"],
+        programs: &["dstack", "age-plugin-dstack"],
         files: &[],
         completions: &[
             ("bash", "usr/share/bash-completion/completions/dstack"),

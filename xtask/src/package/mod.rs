@@ -83,7 +83,7 @@ pub(crate) fn image_node(shell: &Shell, from: Option<&Path>, variant: Variant) -
 fn build(shell: &Shell) -> anyhow::Result<PathBuf> {
     // Not the whole workspace, whose tools would add their features to the dependencies of the node.
     let mut cargo = shell.cargo(&["build", "--locked", "--release", "--bins"]);
-    for name in ["dstack-node", "dstack-cli", "dstack-guest", "dstack-util", "dstack-dev"] {
+    for name in ["dstack-node", "dstack-cli", "dstack-guest", "dstack-util", "dstack-dev", "dstack-age-plugin"] {
         cargo.args(["--package", name]);
     }
     shell.run(cargo)?;

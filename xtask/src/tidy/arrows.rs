@@ -51,7 +51,9 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("member", &["policy", "threshold", "audit", "ledger", "guard", "runtime", "storage", "raft", "actors"]),
-    ("client", &["attest", "policy", "threshold", "audit", "certificates", "prpc", "ratls"]),
+    ("sealed", &["threshold"]),
+    ("age-plugin", &["sealed"]),
+    ("client", &["attest", "sealed", "policy", "threshold", "audit", "certificates", "prpc", "ratls"]),
     (
         "node",
         &[
@@ -79,7 +81,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("guest", &["client", "attest", "audit", "certificates", "prpc", "ratls", "runtime", "tee", "traces"]),
     ("env", &[]),
-    ("util", &["client", "env", "init", "attest", "audit", "certificates", "prpc", "ratls", "runtime", "tee"]),
+    ("util", &["client", "sealed", "env", "init", "attest", "audit", "certificates", "prpc", "ratls", "runtime", "tee"]),
     (
         "cli",
         &[
@@ -97,6 +99,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "storage",
             "vectors",
             "env",
+            "sealed",
             "deploy",
             "http",
             "authority",
@@ -106,7 +109,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("vectors", &["attest"]),
     ("init", &[]),
-    ("deploy", &["attest", "http", "init"]),
+    ("deploy", &["attest", "env", "http", "init"]),
     // The dev mode is shipped, so it may use no crate of the tests.
     ("emulator", &["attest", "runtime", "tee"]),
     ("processes", &["emulator"]),

@@ -8,7 +8,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::ops::Range;
 
 use dstack_audit::{CommittedIntent, verify_receipt};
-use dstack_protocol::release::{Intent, Out, ReleaseRequest};
+use dstack_protocol::release::{Intent, KeyClass, Out, ReleaseRequest};
 use dstack_protocol::rpc::{PATH_RELEASE, ReleaseAnswer, ReleaseAsk};
 use dstack_protocol::{NodeIndex, RefusalCode, Wire as _};
 use dstack_threshold::answer::RecipientKey;
@@ -188,7 +188,8 @@ impl PendingRelease<'_> {
             }
         }
         // threshold.md §1.4: a consumer that holds a KCV refuses a key whose KCV differs.
-        if let Some(store) = self.client.kcvs.as_ref().filter(|_| generation == self.client.pin().generation) {
+        let is_derived = keys.iter().all(|key| key.class() != KeyClass::File);
+        if let Some(store) = self.client.kcvs.as_ref().filter(|_| is_derived && generation == self.client.pin().generation) {
             store.admit(generation, &self.request.key_requests, &keys)?;
         }
         let (key_requests, request_id) = (self.request.key_requests.clone(), self.request_id.to_owned());

@@ -268,10 +268,14 @@ fn generation_in(argument: Option<&String>) -> Result<Generation, Refusal> {
 async fn genesis_attestation(State(services): State<Arc<Services>>, Path(arguments): Path<Vec<String>>) -> Answer {
     let (root, generation) = (arguments.first().map_or(RootTag::Prf.name(), String::as_str), generation_in(arguments.get(1))?);
     let named = RootTag::ALL.into_iter().find(|tag| tag.name() == root);
-    let root = named.ok_or_else(|| Refusal::new(RefusalCode::UnknownMethod, "root `prf`, `ca` or `id`", root))?;
+    let root = named.ok_or_else(|| Refusal::new(RefusalCode::UnknownMethod, "root `prf`, `ca`, `id` or `enc`", root))?;
     services.member.definition.genesis().require_root(root)?;
     if read(&*services.member.log, |state| state.is_destroyed(generation))? {
         return Err(Refusal::new(RefusalCode::GenerationRetired, "a generation that is not destroyed", generation.to_string()).into());
+    }
+    let has = |root| read(&*services.member.log, |state| state.roots.contains_key(&(generation, root)));
+    if root == RootTag::Enc && has(RootTag::Prf)? && !has(RootTag::Enc)? {
+        return Err(Refusal::new(RefusalCode::RootNotPlanned, "a generation with root `enc`", "one that was made without").into());
     }
     let found = read(&*services.member.log, |state| {
         let root = state.roots.get(&(generation, root))?;
@@ -519,6 +523,7 @@ fn policy_json(policy: &AppPolicy) -> Value {
         "ask_authority": policy.ask_authority,
         "gpu_policy_hashes": hashes(&policy.gpu.policy_hashes),
         "gpus": policy.gpu.devices_min,
+        "min_file_versions": policy.min_file_versions,
         "boot_only": policy.boot_only.iter().map(|c| c.name()).collect::<Vec<_>>(),
     })
 }

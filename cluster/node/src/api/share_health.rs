@@ -40,10 +40,13 @@ pub(super) fn role(services: &Services) -> &'static str {
     let (member, actors) = (&services.member, &services.actors);
     let (attendance, epoch) = (actors.attendance(), read(&*member.log, |state| state.epoch).ok());
     let is_current = |root| actors.holder.shares().in_use_of(root).is_some_and(|share| Some(share.epoch) == epoch);
+    // A generation of release 0.2.0 has no root `enc`.
+    let has_enc = read(&*member.log, |state| state.roots.contains_key(&(state.current_generation(), RootTag::Enc))).unwrap_or(true);
+    let mut roots = member.definition.genesis().roots().iter().copied().filter(|root| has_enc || *root != RootTag::Enc);
     let (holds, votes) = (attendance.holding.contains(&member.seat), member.raft.status().voting == dstack_raft::Voting::Votes);
     if actors.is_leaving.load(Ordering::Relaxed) {
         "stopping"
-    } else if holds && votes && member.definition.genesis().roots().iter().copied().all(is_current) {
+    } else if holds && votes && roots.all(is_current) {
         "holder"
     } else if holds || attendance.awaiting_share.contains(&member.seat) {
         "joining"

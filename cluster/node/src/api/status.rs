@@ -229,6 +229,7 @@ pub(crate) async fn json(services: &Services) -> Value {
         "alarms": share_health::alarms(services),
         "resharing": read(&*services.member.log, share_health::resharing).ok(),
         "shares": shares_json(services),
+        "old_files": Vec::from_iter(services.actors.holder.old_files().into_iter().map(old_file_json)),
         "dstack": services.dstack_listener.json((services.member.now)()),
         "signing_runs": services.actors.signing.running(),
         "seals": services.member.claimant.seals,
@@ -245,6 +246,10 @@ pub(crate) async fn json(services: &Services) -> Value {
         "generations": read(&*services.member.log, super::generations::status).unwrap_or_else(|_| json!([])),
         "state": applied,
     })
+}
+
+fn old_file_json((generation, app_id, name): dstack_actors::holder::OpenedFile) -> Value {
+    json!({ "generation": generation.0, "app_id": app_id.to_string(), "name": name })
 }
 
 /// Of each root: whether this node's share is in use, and why not where it is gone.
@@ -391,6 +396,7 @@ fn state_json(state: &State, services: &Services) -> Value {
         "pk_prf": public_key(RootTag::Prf),
         "ca_pub": public_key(RootTag::Ca),
         "id_pub": public_key(RootTag::Id),
+        "pk_enc": public_key(RootTag::Enc),
         "root_certificate": state.latest_signed(&SignKey::RootCa(state.ca_generation())).is_some(),
         "signatures": state.signatures.values().filter(|row| row.signed.is_some()).count(),
         "signatures_asked": state.signatures.values().map(|row| row.open.len()).sum::<usize>(),

@@ -31,7 +31,7 @@ const USED_KEY_FILE: &str = "node-key.used";
 /// The node key does not open with this build on this machine.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{}: {reason}. This folder was written by other code or on another machine; start it there. To join with a new key and without a share, \
+    "{}: {reason}. This folder was written by other code or on another machine; start it there, and look for this build's files in aside-N. To join with a new key and without a share, \
      make the file accept-share-loss in it, but only on ONE NODE AT A TIME, and when `dstack cluster may-stop` says yes",
     path.display()
 )]

@@ -24,7 +24,7 @@ fn the_demo_ends_clean_when_interrupted() {
         }
     })
     .unwrap();
-    for part in ["the same keys as before", "COMPOSE_NOT_ALLOWED", "got", "to do:"] {
+    for part in ["the same keys as before", "web-db opened it", "COMPOSE_NOT_ALLOWED", "got", "to do:"] {
         assert!(told.contains(part), "{part} is missing in:\n{told}");
     }
     assert_eq!(value(&told, "KMS_URLS").unwrap().split(',').filter(|url| url.starts_with("https://127.0.0.2:")).count(), 3);

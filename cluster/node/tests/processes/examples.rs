@@ -28,4 +28,10 @@ pub(crate) fn the_examples_use_the_keys_of_their_app(cluster: &mut Cluster) {
     let key = keys.take(KeyClass::Custom).unwrap().bytes().expose(|bytes| hmac::Key::new(hmac::HMAC_SHA256, bytes));
     let tag = run(example("example-hmac").arg("--kcv-file").arg(cluster.dir().join("kcv.json")).args(["db/password", "hello"])).unwrap();
     assert_eq!(tag.trim(), hex::encode(hmac::sign(&key, b"hello")));
+
+    std::fs::write(cluster.dir().join("greeting"), "hello").unwrap();
+    run(cluster.secret("seal", "greeting", &app.app_id).unwrap().args(["--in", "greeting"])).unwrap();
+    let mut open = example("example-secret");
+    open.args(["--signer", &cluster.operators[0].public_key, "greeting"]).current_dir(cluster.dir());
+    assert_eq!(run(&mut open).unwrap(), "greeting has 5 bytes\n");
 }

@@ -10,6 +10,7 @@ use dstack_processes::{Agent, AgentSpec, App, Cluster, ClusterSpec, ENDING, FORM
 use dstack_protocol::release::WANTS_CURRENT;
 use dstack_protocol::{Generation, RefusalCode};
 use dstack_traffic::load::{Load, await_all, await_epoch_after};
+use dstack_traffic::sealed::{SealedFile, label};
 use serde_json::{Value, json};
 
 use crate::dstack::{Guests, csr, permitted, soon, spec};
@@ -63,7 +64,10 @@ fn the_roots_are_replaced_under_load_and_the_new_ones_survive_restarts_and_a_tot
     let old_copy = cluster.dir().join("old-copy");
     pull(&cluster, &old_copy);
 
-    let pin = std::fs::read_to_string(begin(&mut cluster)).unwrap();
+    let pins = [cluster.pin().unwrap().to_owned(), begin(&mut cluster)];
+    let files = pins.each_ref().map(|pin| SealedFile::new(&label(pin, guest.app_id)));
+    let refusals = |cluster: &Cluster, guest: &Workload| files.each_ref().map(|file| file.refusal(guest, &cluster.kms_urls()));
+    let pin = std::fs::read_to_string(&pins[1]).unwrap();
     let new_pin = Pin::of_compose(format!(r#"{{"dstack_kms":{pin}}}"#).as_bytes()).unwrap();
     assert!(new_pin.pk_prf != old_pin.pk_prf && new_pin.ca_pub != old_pin.ca_pub && new_pin.id_pub != old_pin.id_pub);
     guest.pin = new_pin;
@@ -85,6 +89,7 @@ fn the_roots_are_replaced_under_load_and_the_new_ones_survive_restarts_and_a_tot
     assert!(new_keys.iter().all(|key| !old_keys.contains(key)));
     assert_eq!(boot(&cluster, &guest, Some(0)), Ok((0, old_keys)));
     is_premature(&cluster, "destroy", 0, "at once");
+    assert_eq!(refusals(&cluster, &guest), [None, None]);
     runtime().block_on(async {
         // Nodes or the host have told a booting guest that its app has not moved.
         let session = guest.session(cluster.node(1).address).await;
@@ -102,7 +107,9 @@ fn the_roots_are_replaced_under_load_and_the_new_ones_survive_restarts_and_a_tot
     load.stop();
 
     soon("the move at once", || cluster.apply(cluster.generation("move", 1).unwrap().arg("--at-once")).map_err(|error| error.to_string()));
-    cluster.apply(&mut cluster.generation("destroy", 0).unwrap()).unwrap();
+    assert_eq!(refusals(&cluster, &guest), [None, None], "after a resharing and a move at once");
+    is_premature(&cluster, "destroy", 0, "api-key");
+    cluster.apply(cluster.generation("destroy", 0).unwrap().args(["--accept", "sealed-files"])).unwrap();
     await_epoch_after(&mut cluster, epoch);
     await_stages(&mut cluster, &["destroyed", "current"]);
     new_load.stop();
@@ -116,6 +123,7 @@ fn the_roots_are_replaced_under_load_and_the_new_ones_survive_restarts_and_a_tot
     assert!(!status.success() && refusal.contains("LOSES FOR EVER the roots of any later generation"), "{refusal}");
     cluster.recover(&disk, &custodians).unwrap();
     assert_eq!(boot_on(&cluster, &guest, 1), new_keys);
+    assert_eq!(refusals(&cluster, &guest), [Some(RefusalCode::GenerationRetired), None]);
     assert!(pull(&cluster, &old_copy).contains("the copy from before the recovery is kept in"));
     assert_eq!(boot(&cluster, &guest, Some(0)), Err(Some(RefusalCode::GenerationRetired)));
 }

@@ -10,8 +10,10 @@ use dstack_processes::{Cluster, ClusterSpec, Custodian};
 use dstack_protocol::RefusalCode;
 use dstack_protocol::upgrade::Format;
 use dstack_secret::Secret;
+use dstack_traffic::sealed::{SealedFile, label};
 use serde_json::Value;
 
+use crate::generations::begin;
 use crate::membership::await_status;
 use crate::workload::{Workload, check_values, runtime};
 
@@ -68,7 +70,8 @@ fn a_backup_of_release_0_2_0_gives_the_same_keys() {
         Workload::boot_document(&cluster, machine, &compose, expected[machine]["app_id"].as_str().unwrap())
     };
     // The first app was revoked and then unrevoked. The second is still revoked.
-    let keys = check_values(&runtime().block_on(boot("web").keys(&cluster.kms_urls())));
+    let web = boot("web");
+    let keys = check_values(&runtime().block_on(web.keys(&cluster.kms_urls())));
     assert_eq!(Value::from(keys), expected["web"]["check_values"]);
     assert_eq!(runtime().block_on(boot("signer").refusal(&cluster.kms_urls())).code, RefusalCode::AppRevoked);
 
@@ -77,4 +80,8 @@ fn a_backup_of_release_0_2_0_gives_the_same_keys() {
     cluster.node(3).terminate(dstack_processes::ENDING).unwrap();
     cluster.node(3).start().unwrap();
     cluster.wait_members(&[1, 2, 3]).unwrap();
+
+    // Its roots open no files. Those of the next generation do, and the app need not move.
+    let file = SealedFile::new(&label(&begin(&mut cluster), web.app_id));
+    assert_eq!(file.refusal(&web, &cluster.kms_urls()), None);
 }

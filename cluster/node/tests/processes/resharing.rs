@@ -55,7 +55,7 @@ fn keyless_nodes_restarted_in_turn_keep_all_keys_and_serve_dstack_guests_again()
     }
     load.stop();
 
-    // No process of the key generation is left. A new app needs all three roots, and each listener a new certificate under the old root.
+    // No process of the key generation is left. A new app needs three roots, and each listener a new certificate under the old root.
     await_pairs(&mut cluster);
     let app = permitted(&cluster, cluster.measure("web", &compose_file(cluster.dir(), "web", "alpine:3"), MachineKind::Tdx).unwrap());
     let web = Workload::boot(&cluster, "web", &app);
@@ -91,7 +91,7 @@ fn a_refresh_costs_no_release_and_erases_the_old_files_and_a_damaged_file_is_rep
         });
         assert_eq!(audited(cluster, 1)["epoch"], old + 1);
         for files in (1..=3).map(|seat| share_files(cluster, seat)) {
-            assert!(files.len() == 3 && files.iter().all(|file| file.ends_with(&format!("epoch-{}.sealed", old + 1))), "{files:?}");
+            assert!(files.len() == 4 && files.iter().all(|file| file.ends_with(&format!("epoch-{}.sealed", old + 1))), "{files:?}");
         }
     };
     let load = Load::start(&mut cluster, 15);

@@ -46,7 +46,7 @@ pub(crate) fn the_root_certificate_is_signed_after_genesis(cluster: &mut Cluster
 
 pub(crate) fn a_cluster_without_signing_roots_refuses_to_sign(cluster: &mut Cluster) {
     let pin: Value = serde_json::from_slice(&std::fs::read(cluster.pin().unwrap()).unwrap()).unwrap();
-    assert!(pin.as_object().unwrap().keys().eq(["cluster_id", "pk_prf", "generation"]), "{pin}");
+    assert!(pin.as_object().unwrap().keys().eq(["cluster_id", "pk_prf", "generation", "pk_enc"]), "{pin}");
     let guest = Workload::boot(cluster, "web", &registered(cluster, "unsigned", MachineKind::Tdx));
     runtime().block_on(async {
         let connection = guest.anonymous(cluster.node(1).address).await;
@@ -95,7 +95,7 @@ fn secrets_of_pairs_are_made_anew_at_each_start_and_the_node_signs_again() {
     cluster.node(3).kill();
     let shares = std::fs::read_dir(cluster.node(3).data_dir().join("shares")).unwrap();
     let names: Vec<String> = shares.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
-    assert!(names.len() == 3 && names.iter().all(|name| name.ends_with("epoch-1.sealed")), "shares alone: {names:?}");
+    assert!(names.len() == 4 && names.iter().all(|name| name.ends_with("epoch-1.sealed")), "shares alone: {names:?}");
     cluster.node(3).start().unwrap();
     // A node logs one pairwise setup for each peer.
     let made = |cluster: &mut Cluster| cluster.node(3).log_text().matches("secrets of a pair made anew").count();

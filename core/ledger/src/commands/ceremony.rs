@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dstack_protocol::ceremony::{CeremonyKind, JoinBody, Message, MessageKind, Open, Step, StepKind};
 use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, CEREMONY_ROUND_MS_MAX, EPOCHS_KEPT_MAX};
 use dstack_protocol::state::{AttemptRow, RootRow, Sources, State};
+use dstack_protocol::upgrade::Format;
 use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RefusalCode, RootTag, Wire};
 use dstack_threshold::dkg::{CeremonyError, End, Progress, Stage};
 use dstack_threshold::group::{Group, Ristretto255};
@@ -20,14 +21,21 @@ use super::{backup, epochs, generations};
 use crate::runs::{Replay, Roots, Runs, check_new_signature, verified_rows};
 use crate::{seating, view};
 
-/// The generation that is due, with its roots that have yet to be generated. A new generation gets those of the one before.
+/// The generation that is due, with its roots that have yet to be generated. A new generation gets those of the one before, and `enc`.
+///
+/// Root `enc` is made together with `prf` or not at all, so every backup of a generation that opens files can open them too.
 #[must_use]
 pub fn missing_roots(state: &State) -> (Generation, Vec<RootTag>) {
     let newest = state.newest_generation();
-    let (present, missing) = state.genesis.roots().iter().copied().partition(|root| state.roots.contains_key(&(newest, *root)));
+    let has = |root: RootTag| state.roots.contains_key(&(newest, root));
+    let planned = state.genesis.roots().iter().copied();
     match generations::requested(state) {
-        Some(next) => (next, present),
-        None if state.genesis.has_roots() && newest == Generation(0) => (newest, missing),
+        Some(next) => {
+            (next, planned.filter(|root| has(*root) || (*root == RootTag::Enc && state.format >= Format::SEALED_FILES)).collect())
+        }
+        None if state.genesis.has_roots() && newest == Generation(0) => {
+            (newest, planned.filter(|root| !has(*root) && (*root != RootTag::Enc || !has(RootTag::Prf))).collect())
+        }
         None => (newest, Vec::new()),
     }
 }

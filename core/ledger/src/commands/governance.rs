@@ -90,6 +90,9 @@ pub fn check_proposal(state: &State, entry: &Entry) -> Result<(), Refusal> {
     match entry {
         Entry::Propose { action, .. } if action.base_version == quorum::version(&state.governance, &action.object) => match action.kind {
             ActionKind::SetRoster => Roster::decode(&action.body).map_or(Ok(()), |next| check_roster(state, &next)),
+            ActionKind::SetAppPolicy if state.format < Format::SEALED_FILES && has_file_versions(action) => {
+                Err(Refusal::new(RefusalCode::BuildsMixed, "format 5, which has sealed files", "an older one; finish the upgrade"))
+            }
             ActionKind::SetAppPolicy => check_room(state, action).and_then(|()| generations::check(state, action)),
             ActionKind::SetChain if state.format < Format::COMPACT_INTENTS => {
                 Err(Refusal::new(RefusalCode::BuildsMixed, "format 3, which has chains", "an older one; finish the upgrade"))
@@ -98,6 +101,10 @@ pub fn check_proposal(state: &State, entry: &Entry) -> Result<(), Refusal> {
         },
         _ => Ok(()),
     }
+}
+
+fn has_file_versions(action: &Action) -> bool {
+    dstack_protocol::policy::AppPolicy::decode(&action.body).is_ok_and(|policy| !policy.min_file_versions.is_empty())
 }
 
 /// Operators can always replace a policy by one that is no longer.

@@ -86,6 +86,7 @@ fn policy_action(app: u8, base_version: u64) -> Action {
         ask_authority: false,
         boot_only: vec![],
         gpu: dstack_protocol::policy::GpuRules::default(),
+        min_file_versions: Default::default(),
     };
     action(ActionKind::SetAppPolicy, Object::App(AppId([app; 20])), base_version, policy.encode())
 }

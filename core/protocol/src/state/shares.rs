@@ -110,7 +110,7 @@ pub struct Sources(pub BTreeMap<(Generation, RootTag), RootRow>);
 
 impl Canonical for Sources {
     fn put(&self, w: &mut Writer) {
-        w.u32(u32::try_from(self.0.len()).expect("two generations have six roots"));
+        w.u32(u32::try_from(self.0.len()).expect("two generations have eight roots"));
         for ((generation, root), row) in &self.0 {
             if generation.0 > 0 {
                 w.u8(0).u32(generation.0);

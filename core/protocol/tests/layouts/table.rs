@@ -7,6 +7,7 @@ use dstack_protocol::collateral::{Pin, PinRequest};
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::custodians::{Custodians, ProveBody};
 use dstack_protocol::env::{EnvAttempt, EnvPubBody};
+use dstack_protocol::file::WrappedKey;
 use dstack_protocol::generation::{Move, Succession};
 use dstack_protocol::genesis::{Genesis, GenesisAttestation};
 use dstack_protocol::governance::{Action, Entry, OperatorsBody};
@@ -79,6 +80,7 @@ wire!(
     Record,
     SignedTreeHead,
     AppPolicy,
+    WrappedKey,
     Receipt,
     Ask,
     Go,
@@ -251,6 +253,7 @@ pub(crate) fn layouts() -> Vec<Layout> {
         layout::<BeaconBody>("beacon-body"),
         layout::<AppPolicy>("app-policy"),
         layout::<AppPolicy>("app-policy-tcb"),
+        layout::<WrappedKey>("wrapped-key"),
         layout::<Receipt>("receipt"),
         layout::<Refusal>("refusal"),
         layout::<ReleaseRequest>("release-request"),
@@ -294,7 +297,7 @@ pub(crate) fn layouts() -> Vec<Layout> {
         extended::<State>("state-2"),
         Layout { name: "state-3", make: |s| compact(s).to_wire(), through: through::<State>, round_trip: |s| comes_back(&compact(s)) },
     ];
-    all.extend(variants!(AppPolicy: 0 "app-policy-authority", 1 "app-policy-boot-only", 2 "app-policy-gpu", 3 "app-policy-gcp"));
+    all.extend(variants!(AppPolicy: 0 "app-policy-authority", 1 "app-policy-boot-only", 2 "app-policy-gpu", 3 "app-policy-gcp", 4 "app-policy-files"));
     all.extend(variants!(Command:
         0 "command-genesis", 1 "command-beacon", 2 "command-intents", 3 "command-ceremony", 4 "command-open", 5 "command-step",
         6 "command-governance", 7 "command-checkpoint", 8 "command-collateral",

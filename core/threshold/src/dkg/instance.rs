@@ -194,7 +194,7 @@ impl<G: Group> Instance<G> {
 /// The table of roots in threshold.md §0.
 fn lives_in(root: RootTag, group: &str) -> bool {
     match root {
-        RootTag::Prf => group == "ristretto255",
+        RootTag::Prf | RootTag::Enc => group == "ristretto255",
         RootTag::Ca => group == "edwards25519" || group == "p256",
         RootTag::Id => group == "secp256k1",
     }

@@ -25,6 +25,7 @@ pub enum RootRun {
     CaEd25519(Ceremony<Edwards25519>),
     CaP256(Ceremony<NistP256>),
     Id(Ceremony<Secp256k1>),
+    Enc(Ceremony<Ristretto255>),
 }
 
 macro_rules! each {
@@ -34,6 +35,7 @@ macro_rules! each {
             Self::CaEd25519($it) => $do,
             Self::CaP256($it) => $do,
             Self::Id($it) => $do,
+            Self::Enc($it) => $do,
         }
     };
 }
@@ -66,6 +68,7 @@ impl RootRun {
             (RootTag::Ca, CaAlgorithm::P256) => Self::CaP256(start!()),
             (RootTag::Ca, CaAlgorithm::None) => return Err(InstanceError::Root(root)),
             (RootTag::Id, _) => Self::Id(start!()),
+            (RootTag::Enc, _) => Self::Enc(start!()),
         })
     }
 
@@ -75,6 +78,7 @@ impl RootRun {
             Self::Prf(_) => RootTag::Prf,
             Self::CaEd25519(_) | Self::CaP256(_) => RootTag::Ca,
             Self::Id(_) => RootTag::Id,
+            Self::Enc(_) => RootTag::Enc,
         }
     }
 

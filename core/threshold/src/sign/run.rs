@@ -45,7 +45,7 @@ impl Run {
     /// # Errors
     /// [`RunError`].
     pub fn new(scope: &Scope, digest: [u8; 32], signers: &[NodeIndex]) -> Result<Self, RunError> {
-        if scope.root == RootTag::Prf {
+        if matches!(scope.root, RootTag::Prf | RootTag::Enc) {
             return Err(RunError::Root(scope.root));
         }
         let ascending = signers.windows(2).all(|pair| pair.first() < pair.last());

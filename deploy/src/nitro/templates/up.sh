@@ -12,8 +12,8 @@ nitro-cli describe-eif --eif-path app.eif | grep -q @PCR0@ ||
 systemctl stop dstack-enclave.service 2> /dev/null || true
 install -D -m 644 -t /opt/dstack-enclave app.eif
 # A file that was renewed here since the build stays.
-for file in collateral.json genesis.bin roster.bin; do
-    [ "/opt/dstack-enclave/cluster/$file" -nt "../cluster/$file" ] || install -Dp -m 644 -t /opt/dstack-enclave/cluster "../cluster/$file"
+for file in ../cluster/*; do
+    [ "/opt/dstack-enclave/cluster/${file##*/}" -nt "$file" ] || install -Dp -m 644 -t /opt/dstack-enclave/cluster "$file"
 done
 install -D -m 644 -t /etc/nitro_enclaves allocator.yaml
 install -D -m 644 -t /etc/systemd/system dstack-forward.service dstack-enclave.service

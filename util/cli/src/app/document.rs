@@ -20,7 +20,7 @@ pub(crate) struct Options {
     /// Pin file from `cluster init`. It becomes the measured member `dstack_kms`, with the public keys of roots `ca` and `id`, and the
     /// default of `key_provider_id`.
     #[arg(long)]
-    pub(super) pin: Option<PathBuf>,
+    pub(crate) pin: Option<PathBuf>,
     /// Accept keys from any KMS that the guest's host names. The host can then read and write the app's disk.
     #[arg(long, conflicts_with_all = ["pin", "key_provider_id"])]
     pub(super) unpinned: bool,
@@ -173,6 +173,14 @@ pub(crate) fn compose(options: &Options, file: &Path, yaml: &[u8]) -> Result<Vec
     Ok(sorted(members).to_string().into_bytes())
 }
 
+/// Adds members to a document that [`compose`] has made.
+pub(crate) fn with_members(mut document: Value, members: impl IntoIterator<Item = (&'static str, Value)>) -> Vec<u8> {
+    if let Some(object) = document.as_object_mut() {
+        object.extend(members.into_iter().map(|(name, value)| (name.to_owned(), value)));
+    }
+    sorted(document).to_string().into_bytes()
+}
+
 /// The folder's name, as in docker compose, or else the file's name.
 fn default_name(file: &Path) -> Option<String> {
     let folder = file.canonicalize().ok()?.parent()?.file_name()?.to_str().map(str::to_owned);
@@ -197,6 +205,9 @@ struct Pin {
     /// Public key of root `id`, which signs app keys.
     #[serde(default)]
     id_pub: Option<String>,
+    /// Public key of root `enc`. It is not measured, because a guest finds it in the signed label of each file.
+    #[serde(default, rename = "pk_enc")]
+    _pk_enc: Option<String>,
 }
 
 impl Pin {

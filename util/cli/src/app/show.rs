@@ -77,7 +77,7 @@ async fn show(nodes: &Nodes, arguments: &Arguments) -> CommandResult {
 }
 
 /// The id of the one app with this name.
-pub(super) fn named(apps: &[App], name: &str) -> Result<AppId, Failure> {
+pub(crate) fn named(apps: &[App], name: &str) -> Result<AppId, Failure> {
     let found: Vec<AppId> =
         apps.iter().filter(|app| app.name.as_deref() == Some(name)).filter_map(|app| AppId::from_hex(&app.app_id)).collect();
     let name = line(name);

@@ -21,7 +21,7 @@ pub(super) fn print<'a>(mut statuses: impl Iterator<Item = &'a Value>) {
 }
 
 /// The status of each node that answers.
-pub(super) async fn statuses(nodes: &Nodes) -> Vec<Value> {
+pub(crate) async fn statuses(nodes: &Nodes) -> Vec<Value> {
     let answers = futures::future::join_all(nodes.addresses.iter().map(|address| nodes.get(address, PATH_STATUS))).await;
     answers.into_iter().filter_map(|answer| serde_json::from_slice(&answer.ok()?.body).ok()).collect()
 }

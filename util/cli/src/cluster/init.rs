@@ -12,7 +12,7 @@ use dstack_attest::{VerifyContext, verify};
 use dstack_protocol::genesis::GenesisAttestation;
 use dstack_protocol::printable::line;
 use dstack_protocol::rpc::PATH_GENESIS_ATTESTATION;
-use dstack_protocol::{Generation, RootTag, Seat, UnixMillis, Wire, binding};
+use dstack_protocol::{Generation, RefusalCode, RootTag, Seat, UnixMillis, Wire, binding};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_threshold::share::{group_name, is_public_key};
 
@@ -24,9 +24,9 @@ use crate::waiting::Waiting;
 use crate::{files, landmark};
 
 pub(crate) const HELP: &str =
-    "Prints the pin as JSON: {\"cluster_id\":…,\"pk_prf\":…,\"generation\":0,\"ca_pub\":…,\"id_pub\":…}. Publish it, and put it into
+    "Prints the pin as JSON: {\"cluster_id\":…,\"pk_prf\":…,\"generation\":0,\"ca_pub\":…,\"id_pub\":…,\"pk_enc\":…}. Publish it, and put it into
 the measured configuration of every workload (`dstack app measure --pin`). `ca_pub` is the public key of the cluster's root CA,
-`id_pub` that of its identity, which signs app keys. Never take a pin from a single node.
+`id_pub` that of its identity, which signs app keys, and `pk_enc` the key to which owners seal secrets. Never take a pin from a single node.
 
 Example: dstack cluster init --genesis cluster --pin-out pin.json";
 
@@ -127,13 +127,18 @@ async fn collect(nodes: &Nodes, generation: Generation, timeout: Duration) -> Re
                     answered.insert((address, root));
                     attestations.insert((root, attestation.seat), attestation);
                 }
+                Err(CallError::Refused(refused)) if root == RootTag::Enc && refused.code == RefusalCode::RootNotPlanned => {
+                    answered.insert((address, root));
+                }
                 Err(error) if error.is_transient() || matches!(error, CallError::Resolve { .. }) => {
                     waiting_for.insert(address, error);
                 }
                 Err(error) => return Err(error.failure()),
             }
         }
-        let proved = |seat: &Seat| roots.iter().all(|root| attestations.contains_key(&(*root, *seat)));
+        // Whether root `enc` exists is known once every node has answered.
+        let is_awaited = |root: &&RootTag| **root != RootTag::Enc || answered.len() < nodes.addresses.len() * roots.len();
+        let proved = |seat: &Seat| roots.iter().filter(is_awaited).all(|root| attestations.contains_key(&(*root, *seat)));
         let missing: Vec<String> = attesters(&nodes.folder).filter(|seat| !proved(seat)).map(|seat| seat.to_string()).collect();
         if missing.is_empty() {
             return Ok(attestations);
@@ -237,6 +242,12 @@ fn agree(folder: &ClusterFolder, attestations: &Attestations, generation: Genera
             pin += &format!(",\"{member}\":\"{}\"", public_key(root)?);
         }
     }
+    // A generation of an earlier release has no such root. If one node attests it, all must.
+    if attestations.keys().any(|(root, _)| *root == RootTag::Enc) {
+        pin += &format!(",\"pk_enc\":\"{}\"", public_key(RootTag::Enc)?);
+    } else {
+        eprintln!("warning: these roots open no sealed files; those of the next generation will (`dstack generation new`)");
+    }
     Ok(pin + "}\n")
 }
 
@@ -296,6 +307,7 @@ mod tests {
             RootTag::Prf => element::<Ristretto255>(5),
             RootTag::Ca => element::<Edwards25519>(5),
             RootTag::Id => element::<Secp256k1>(5),
+            RootTag::Enc => element::<Ristretto255>(7),
         }
     }
 
@@ -371,7 +383,7 @@ mod tests {
         let pin = agree(&world.folder, &world.all(), Generation(0), world.now).unwrap();
         let pin: serde_json::Value = serde_json::from_str(&pin).unwrap();
         assert_eq!(pin["cluster_id"], world.folder.cluster_id.to_string());
-        for (member, root) in [("pk_prf", RootTag::Prf), ("ca_pub", RootTag::Ca), ("id_pub", RootTag::Id)] {
+        for (member, root) in [("pk_prf", RootTag::Prf), ("ca_pub", RootTag::Ca), ("id_pub", RootTag::Id), ("pk_enc", RootTag::Enc)] {
             assert_eq!(pin[member], hex::encode(public_key(root)), "{member}");
         }
         assert_eq!(pin["generation"], 0);
@@ -423,6 +435,7 @@ mod tests {
             RootTag::Prf => element::<Ristretto255>(6),
             RootTag::Ca => element::<Edwards25519>(6),
             RootTag::Id => element::<Secp256k1>(6),
+            RootTag::Enc => element::<Ristretto255>(8),
         };
         assert!(replaced(other_key).contains("evidence is not about this root"));
         let mut other_transcript = good(3);

@@ -1,6 +1,6 @@
 //! `dstack cluster`: formation, membership, status and repair of a cluster.
 
-mod backup_warning;
+pub(crate) mod backup_warning;
 pub(crate) mod folder;
 pub(crate) mod form;
 mod init;

@@ -100,7 +100,8 @@ impl Verdict {
             }
             Self::Down => "read each NOTE, and restart no node: it may lose its share; `dstack explain CODE` gives a remedy".to_owned(),
             Self::SharesLost => {
-                "no restart helps; keep the data folders, and recover with the custodians: `dstack recover plan --help`".to_owned()
+                "if an upgrade did this, start the old build again; else keep the data folders, and see `dstack recover plan --help`"
+                    .to_owned()
             }
         })
     }

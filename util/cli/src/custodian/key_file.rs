@@ -2,7 +2,6 @@
 //!
 //! The line alone is accepted too, so that `age -d` can open the file with any of its plugins.
 
-#[cfg(feature = "age")]
 mod encrypted;
 
 use std::path::PathBuf;
@@ -12,12 +11,9 @@ use dstack_protocol::Wire as _;
 use dstack_secret::Secret;
 use dstack_threshold::custodian_key::CustodianKey;
 
-#[cfg(feature = "age")]
 pub(super) use self::encrypted::{Keygen, generate};
 use crate::failure::Failure;
 use crate::files;
-#[cfg(not(feature = "age"))]
-pub(super) use crate::not_built::Arguments as Keygen;
 
 pub(super) const HELP: &str = "Asks for a passphrase, unless --recipient or --passphrase-file is given. Hand the printed public key to the
 operators. Keep copies of the file away from the cluster and from the other custodians.
@@ -31,7 +27,6 @@ const PREFIX: &[u8] = b"DSTACK-CUSTODIAN-KEY-1 ";
 const FILE_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Args)]
-#[cfg_attr(not(feature = "age"), allow(dead_code, reason = "only decryption reads some of the options"))]
 pub(crate) struct KeyFile {
     /// Custodian's key file.
     #[arg(long)]
@@ -44,11 +39,6 @@ pub(crate) struct KeyFile {
     passphrase_file: Option<PathBuf>,
 }
 
-#[cfg(not(feature = "age"))]
-pub(super) fn generate(_arguments: &Keygen) -> crate::failure::CommandResult {
-    Err(crate::not_built::failure("age"))
-}
-
 impl KeyFile {
     pub(super) fn open(&self) -> Result<CustodianKey, Failure> {
         let file = files::read_secret(&self.key, FILE_BYTES_MAX)?;
@@ -58,11 +48,6 @@ impl KeyFile {
             Secret::try_from_fn(|seed| hex::decode_to_slice(digits, seed))
         });
         Ok(CustodianKey::new(&seed.map_err(|_| self.unopened("it holds no custodian key"))?))
-    }
-
-    #[cfg(not(feature = "age"))]
-    fn decrypt(&self, _file: &[u8]) -> Result<dstack_secret::SecretBytes, Failure> {
-        Err(crate::not_built::failure("age"))
     }
 
     fn unopened(&self, why: impl std::fmt::Display) -> Failure {

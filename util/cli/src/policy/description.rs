@@ -129,7 +129,10 @@ pub(super) fn body(action: &Action) -> Vec<Field> {
         ActionKind::SetChain if action.body.is_empty() => vec![Field::one("chain", "none; each node asks its own webhook")],
         ActionKind::SetChain => ChainSettings::decode(&action.body).map_or_else(|_| raw(), |body| chain_fields(&body)),
         ActionKind::DestroyGeneration => {
-            vec![Field::one("loses", "all data that only its keys open, such as disks that have not booted since the move")]
+            vec![Field::one(
+                "loses",
+                "all data that only its keys open, such as disks that have not booted since the move, and its sealed files",
+            )]
         }
         _ if action.body.is_empty() => Vec::new(),
         _ => raw(),
@@ -199,6 +202,9 @@ pub(super) fn policy_fields(policy: &AppPolicy) -> Vec<Field> {
     }
     if policy.tcb.gcp.accept_unmeasured_arguments {
         fields.push(Field::one("gcp arguments", "UNMEASURED ones are accepted: a guest's host can run its own code and get the keys"));
+    }
+    if !policy.min_file_versions.is_empty() {
+        fields.push(Field::new("sealed files", policy.min_file_versions.iter().map(|(name, min)| format!("{name} from version {min}"))));
     }
     if !policy.gpu.policy_hashes.is_empty() {
         let hashes = policy.gpu.policy_hashes.iter();
@@ -343,6 +349,7 @@ mod tests {
             ask_authority: false,
             boot_only: vec![KeyClass::Disk],
             gpu: GpuRules::default(),
+            min_file_versions: Default::default(),
         };
         let action = Action {
             cluster_id: ClusterId([1; 32]),

@@ -3,9 +3,12 @@
 //! Owns: field names and defaults.
 //! Never: has a default for the code that may run.
 
+use std::collections::BTreeMap;
+
+use dstack_protocol::file::check_name;
 use dstack_protocol::governance::Object;
 use dstack_protocol::limits::{
-    ADVISORY_BYTES_MAX, PATH_BYTES_MAX, POLICY_ADVISORIES_MAX, POLICY_HASHES_MAX, POLICY_PATHS_MAX, SESSION_MS_MAX,
+    ADVISORY_BYTES_MAX, PATH_BYTES_MAX, POLICY_ADVISORIES_MAX, POLICY_FILES_MAX, POLICY_HASHES_MAX, POLICY_PATHS_MAX, SESSION_MS_MAX,
 };
 use dstack_protocol::policy::{AppPolicy, GcpRules, GpuRules, PathRule, Rate, TcbRules};
 use dstack_protocol::release::KeyClass;
@@ -65,6 +68,9 @@ pub(crate) struct Draft {
     /// With `gpus`, the default is the GPU policy that requires as many.
     #[serde(default)]
     pub(crate) gpu_policy_hashes: Vec<String>,
+    /// By name, the oldest version of a sealed file that still opens; `dstack secret require` raises it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) min_file_versions: BTreeMap<String, u64>,
 }
 
 impl Draft {
@@ -106,6 +112,7 @@ impl Draft {
             boot_only: Some(classes(&policy.boot_only)),
             gpus: policy.gpu.devices_min,
             gpu_policy_hashes: hashes(&policy.gpu.policy_hashes),
+            min_file_versions: policy.min_file_versions.clone(),
         }
     }
 
@@ -124,6 +131,7 @@ impl Draft {
             ("os images", self.os_images.len(), POLICY_HASHES_MAX),
             ("GPU policy hashes", self.gpu_policy_hashes.len(), POLICY_HASHES_MAX),
             ("paths", self.paths.len(), POLICY_PATHS_MAX),
+            ("minimum versions of files", self.min_file_versions.len(), POLICY_FILES_MAX),
         ] {
             if count > max {
                 return Err(bad(format!("{count} {what}, at most {max}")));
@@ -132,6 +140,7 @@ impl Draft {
         if let Some(path) = self.paths.iter().find(|path| path.len() > PATH_BYTES_MAX) {
             return Err(bad(format!("a path has {} bytes, at most {PATH_BYTES_MAX}", path.len())));
         }
+        self.min_file_versions.keys().try_for_each(|name| check_name(name)).map_err(|error| bad(format!("min_file_versions: {error}")))?;
         if self.name.len() > 64 {
             return Err(bad("a name has 1 to 64 bytes"));
         }
@@ -189,6 +198,7 @@ impl Draft {
             ask_authority: self.ask_authority,
             boot_only,
             gpu: GpuRules { policy_hashes, devices_min: self.gpus },
+            min_file_versions: self.min_file_versions.clone(),
             tcb: TcbRules {
                 grace_s,
                 min_evaluation: self.min_evaluation,
@@ -229,7 +239,7 @@ fn list<T: Ord>(what: &str, texts: &[String], parse: impl Fn(&str) -> Result<T, 
 }
 
 fn class(text: &str) -> Result<KeyClass, String> {
-    KeyClass::from_name(text).ok_or_else(|| format!("want one of {}", KeyClass::ALL.map(KeyClass::name).join(", ")))
+    KeyClass::from_name(text).ok_or_else(|| format!("want one of {}", KeyClass::DERIVED.map(KeyClass::name).join(", ")))
 }
 
 fn path_rule(text: &str) -> Result<PathRule, String> {

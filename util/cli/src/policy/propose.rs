@@ -13,10 +13,12 @@ use serde_json::Value;
 
 use super::draft::{Draft, unlisted};
 use super::entry::{self, ActionArguments};
+use super::registry::Standing;
 use crate::cluster::ClusterFolder;
 use crate::evidence::os_image;
 use crate::failure::{CommandResult, Failure};
 use crate::files;
+use crate::nodes::{COMMAND_TIMEOUT, block_on};
 
 pub(crate) const HELP: &str = r#"Prints the policy, then action=ID and state=applied, pending (approvals or timelock missing) or signed.
 
@@ -152,13 +154,19 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
         None => arguments.draft(),
     };
     let nodes = arguments.action.connect()?;
-    let (object, policy) = match arguments.os_evidence.as_slice() {
+    let (object, mut policy) = match arguments.os_evidence.as_slice() {
         [] => draft.policy()?,
         evidence => with_images_of(&draft, evidence, &nodes.folder, arguments.file.as_deref())?,
     };
     if !policy.vouches_for_os() {
         return Err(unlisted(&policy.platforms));
     }
+    // The policy.toml of a new build knows nothing of past rotations, and must not undo them. Only a minimum of 0 drops a name.
+    if !nodes.is_offline {
+        let in_force = block_on(Standing::of(&nodes, &object, COMMAND_TIMEOUT))?.policy.map(|policy| policy.min_file_versions);
+        in_force.into_iter().flatten().for_each(|(name, min)| _ = policy.min_file_versions.entry(name).or_insert(min));
+    }
+    policy.min_file_versions.retain(|_, min| *min > 0);
     let kind = if object == Object::Delegation { ActionKind::SetDelegation } else { ActionKind::SetAppPolicy };
     entry::propose(&nodes, &arguments.action, kind, object, policy.encode())
 }
@@ -237,6 +245,7 @@ impl Arguments {
             boot_only: self.boot_only.clone(),
             gpus: self.gpus,
             gpu_policy_hashes: self.gpu_policy_hashes.clone(),
+            min_file_versions: Default::default(),
         }
     }
 }

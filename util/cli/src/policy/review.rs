@@ -14,11 +14,12 @@ use dstack_protocol::governance::{Action, ActionKind, Object, OperatorsBody};
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::printable::line;
 use dstack_protocol::roster::Roster;
-use dstack_protocol::{AppId, Seat, Wire as _};
+use dstack_protocol::{AppId, Generation, Seat, Wire as _};
+use serde_json::Value;
 
 use super::progress::{Progress, leaves_no_node, revocation_impact, unknown_impact};
 use super::{registry, roster};
-use crate::cluster::{ClusterFolder, seat_list, survey};
+use crate::cluster::{ClusterFolder, backup_warning, seat_list, survey};
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{ADVICE_TIMEOUT, COMMAND_TIMEOUT, Nodes, block_on};
 use crate::operator::proof::Proof;
@@ -38,6 +39,10 @@ enum Risk {
     NoNodeLeft,
     /// A move pins an id that no app has.
     UnknownApp,
+    /// A policy lowers the minimum version of a sealed file.
+    OlderSecrets,
+    /// Guests still open files of a generation that is to be destroyed.
+    SealedFiles,
 }
 
 /// The risks that the operator takes.
@@ -85,6 +90,7 @@ pub(super) fn review_against_nodes(nodes: &Nodes, action: &Action, accepted: &Ac
             block_on(of_app(nodes, *app_id, &AppPolicy::decode(&action.body).map_err(undecodable)?))?
         }
         (ActionKind::MoveApps, _) => block_on(of_move(nodes, &Move::decode(&action.body).map_err(undecodable)?))?,
+        (ActionKind::DestroyGeneration, Object::Generation(generation)) => block_on(of_destruction(nodes, *generation))?,
         (ActionKind::SetRoster, _) => block_on(of_roster(nodes, &Roster::decode(&action.body).map_err(undecodable)?))?,
         _ => Vec::new(),
     };
@@ -113,8 +119,15 @@ fn accept(findings: Vec<Finding>, accepted: &Accepted) -> CommandResult {
 
 /// An app's keys derive from its id, and `dstack app measure` prints another id for each version.
 async fn of_app(nodes: &Nodes, app_id: AppId, policy: &AppPolicy) -> Result<Vec<Finding>, Failure> {
-    if registry::Standing::of(nodes, &Object::App(app_id), COMMAND_TIMEOUT).await?.policy.is_some() {
-        return Ok(Vec::new());
+    if let Some(present) = registry::Standing::of(nodes, &Object::App(app_id), COMMAND_TIMEOUT).await?.policy {
+        let lowered =
+            present.min_file_versions.into_iter().filter(|(name, min)| policy.min_file_versions.get(name).is_none_or(|next| next < min));
+        let finding = |(name, min)| Finding {
+            risk: Risk::OlderSecrets,
+            what: format!("a host could again give the app a version of `{name}` before {min}"),
+            instead: "keep the table min_file_versions of `dstack policy show --toml`".to_owned(),
+        };
+        return Ok(lowered.map(finding).collect());
     }
     // Adopted apps all have the name and the hashes of the delegation.
     let apps = registry::apps(nodes, COMMAND_TIMEOUT).await?;
@@ -135,6 +148,23 @@ async fn of_app(nodes: &Nodes, app_id: AppId, policy: &AppPolicy) -> Result<Vec<
         instead: format!("for a new version of that app, run `dstack app add-version {} --compose-hash HASH`", app.app_id),
     });
     Ok(finding.into_iter().collect())
+}
+
+/// A move changes no sealed file, so its owner has to act. The log has only hashes, but the holders remember the names for a while.
+async fn of_destruction(nodes: &Nodes, generation: Generation) -> Result<Vec<Finding>, Failure> {
+    let statuses = backup_warning::statuses(nodes).await;
+    let rows = statuses.iter().filter_map(|status| status.get("old_files")?.as_array()).flatten();
+    let name = |row: &Value| Some(format!("`{:.128}` of app {:.40}", line(row.get("name")?.as_str()?), line(row.get("app_id")?.as_str()?)));
+    let names: BTreeSet<String> = rows.filter(|row| row.get("generation") == Some(&generation.0.into())).filter_map(name).collect();
+    let finding = Finding {
+        risk: Risk::SealedFiles,
+        what: format!(
+            "these files were opened under generation {generation} in the last 7 days, and would NEVER OPEN AGAIN: {}",
+            Vec::from_iter(names.iter().take(100).map(String::as_str)).join(", ")
+        ),
+        instead: "have their owners seal them again with the pin of the new generation".to_owned(),
+    };
+    Ok(Vec::from_iter((!names.is_empty()).then_some(finding)))
 }
 
 /// The app that a mistyped pin was meant for moves, and loses its data unless it was prepared for that.

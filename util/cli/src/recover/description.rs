@@ -25,7 +25,10 @@ pub(crate) fn describe(file: &RecoveryFile, state: &State) -> String {
     row("package", recover.package.to_string());
     let (newest, package) = (state.newest_generation(), state.packages.get(&recover.package));
     if package.is_some_and(|package| !dstack_ledger::commands::backup::has(package, newest)) {
-        row("GIVES UP", format!("generation {newest}, which this package lacks; sign only if no app has moved to it"));
+        row(
+            "GIVES UP",
+            format!("generation {newest}, which this package lacks; sign only if no app has moved to it, and no file is sealed for it"),
+        );
     } else {
         row("roots", format!("up to generation {newest}; if the cluster had a later one, all data under its keys is LOST"));
     }

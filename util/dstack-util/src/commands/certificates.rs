@@ -111,7 +111,7 @@ pub fn gen_app_keys(machine: &Machine, ca_level: u8, output: &Path) -> anyhow::R
         key_provider: ProviderKeys::None { key: seed::pem(&app) },
     };
     zeroize::Zeroize::zeroize(&mut *hash);
-    Ok(keys.write(output)?)
+    keys.document().expose(|document| put(Some(output), document, "", 0o600))
 }
 
 #[cfg(test)]

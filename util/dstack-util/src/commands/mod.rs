@@ -7,6 +7,7 @@ pub mod app_info;
 pub mod attestation;
 pub mod bytes;
 pub mod certificates;
+pub mod encryption;
 pub mod events;
 pub mod orphans;
 #[cfg(feature = "tpm")]

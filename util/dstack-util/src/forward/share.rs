@@ -1,4 +1,4 @@
-//! The cluster's public files, served to an enclave at its boot.
+//! The cluster's public files and the app's sealed ones, served to an enclave at its boot.
 //!
 //! The request is a name and a line feed. The answer is the file's length in eight big-endian bytes, which is zero if there is no such
 //! file, and then its content.
@@ -10,12 +10,13 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use dstack_init::plan::CLUSTER_FILES;
+use dstack_protocol::file::check_name;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
 use super::listen::{Listen, ListenError, Stream};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-const NAME_BYTES_MAX: u64 = 64;
+const NAME_BYTES_MAX: u64 = 160;
 
 /// `LISTEN=FOLDER`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,12 +34,16 @@ impl FromStr for Share {
     }
 }
 
-/// Answers one request. No other file than [`CLUSTER_FILES`] is served.
+/// Answers one request. Nothing is served but the [`CLUSTER_FILES`], and sealed files with their signatures.
 pub(super) async fn answer(mut stream: Pin<Box<dyn Stream>>, folder: &Path) -> io::Result<()> {
     let exchange = async {
         let mut line = String::new();
         BufReader::new((&mut stream).take(NAME_BYTES_MAX)).read_line(&mut line).await?;
-        let name = CLUSTER_FILES.into_iter().find(|name| *name == line.trim_end()).ok_or(io::ErrorKind::InvalidInput)?;
+        let name = line.trim_end();
+        let sealed = name.strip_suffix(".age").or(name.strip_suffix(".age.sig"));
+        if !CLUSTER_FILES.contains(&name) && sealed.is_none_or(|sealed| check_name(sealed).is_err()) {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
         let content = match tokio::fs::read(folder.join(name)).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             read => read?,

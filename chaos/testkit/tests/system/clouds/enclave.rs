@@ -91,7 +91,7 @@ fn a_compose_file_becomes_an_enclave_with_keys() {
     run(Command::new(cluster.binaries.path("dstack-util").unwrap()).args(line.split_whitespace()).arg("--help")).unwrap();
 }
 
-fn dstack(cluster: &Cluster, words: &str) -> Command {
+pub(super) fn dstack(cluster: &Cluster, words: &str) -> Command {
     let mut command = cluster.dstack().unwrap();
     command.args(words.split(' ')).env("DSTACK_GENESIS", cluster.genesis()).current_dir(cluster.dir());
     command
@@ -154,7 +154,7 @@ fn build_version(cluster: &Cluster, name: &str) -> String {
 }
 
 /// Boots a build until its console has `last`, or the enclave has ended. Returns the console, and then the output of `script`.
-fn console(cluster: &Cluster, kit: &Kit, name: &str, last: &str, script: &str) -> String {
+pub(super) fn console(cluster: &Cluster, kit: &Kit, name: &str, last: &str, script: &str) -> String {
     let (host, dir) =
         (SoftwareRoots::load(&cluster.dir().join("roots")).unwrap().enclave_host("qemu").unwrap(), tempfile::tempdir().unwrap());
     let forwarder = cluster.binaries.path("dstack-util").unwrap();

@@ -142,6 +142,16 @@ fn the_scripts_make_each_resource_once_and_gcloud_accepts_them() {
     terraform_accepts(&dir.join("dist"));
 }
 
+/// Runs `rotate.sh` of the build in `dir/dist`, also after an interruption.
+pub(crate) fn a_rotation_replaces_only_the_shared_disk(dir: &Path) {
+    fs::write(dir.join("gcloud"), GCLOUD).unwrap();
+    sh(dir, "chmod +x gcloud; mkdir project; PATH=$PWD:$PATH; ! sh dist/gcp/rotate.sh; sh dist/gcp/up.sh samples/os.tar.gz; rm calls");
+    sh(dir, "PATH=$PWD:$PATH; ! CUT=8 sh dist/gcp/rotate.sh; sh dist/gcp/rotate.sh");
+    let deleted = sh(dir, "grep '^compute.*.delete\t' calls | grep -v -e -shared || true; tail -n 1 calls | cut -f 3");
+    assert_eq!(deleted, "start\n");
+    gcloud_accepts_the_calls(dir);
+}
+
 /// Terraform needs its provider for Google Cloud, which is too large to fetch for every run. `TERRAFORM_PROVIDERS` names a mirror of it.
 pub(crate) fn terraform_accepts(folder: &Path) {
     let validate = "terraform init -plugin-dir=\"$TERRAFORM_PROVIDERS\" > /dev/null; terraform validate -no-color";
@@ -203,6 +213,7 @@ fn build(out: &Path, os: &GuestOs, firmware: Option<&Firmware>, app_compose: &[u
     };
     let (os, sealed_env) = (Some(os.clone()), Some(vec![0xff]));
     let inputs = Inputs {
+        sealing: None,
         images: &Source::Registries,
         enclave: None,
         os,

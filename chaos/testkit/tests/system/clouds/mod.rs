@@ -10,6 +10,7 @@ mod node_console;
 mod node_image;
 mod node_sealing;
 mod nodes;
+mod secrets;
 
 use std::path::Path;
 use std::process::Command;

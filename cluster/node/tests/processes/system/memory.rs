@@ -1,7 +1,7 @@
 //! Search of the nodes' memory for a root secret (threshold.md §10, 7).
 //!
-//! A special build exports each dealer's constants to this test; their sums are the three roots. Every node's memory is searched for them
-//! in all encodings while the cluster forms, releases keys, signs, reshares, and is backed up and recovered. As a control, the same
+//! A special build exports each dealer's constants to this test; their sums are the four roots. Every node's memory is searched for them
+//! in all encodings while the cluster forms, releases keys, opens a file, signs, reshares, and is backed up and recovered. As a control, the same
 //! search must find values known to be there.
 
 use std::collections::BTreeMap;
@@ -12,12 +12,14 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::mpsc::{TryRecvError, channel};
 
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use base64::Engine as _;
 use dstack_processes::process::run;
 use dstack_processes::{Binaries, Cluster, ClusterError, ClusterSpec, Custodian, FORMING, MachineKind, until};
 use dstack_protocol::{ClusterId, RootTag};
 use dstack_threshold::group::{Edwards25519, Group, Ristretto255, Secp256k1};
 use dstack_traffic::load::{await_epoch_after, refresh};
+use dstack_traffic::sealed::{SealedFile, label};
 use memchr::memmem::Finder;
 use serde_json::json;
 
@@ -26,6 +28,7 @@ use crate::resharing::lose_share;
 use crate::workload::{Workload, check_values, compose_file, key_requests, registered, runtime};
 
 const RELEASES: usize = 100;
+const OPENINGS: usize = 10;
 /// New apps while the memory is searched.
 const APPS: u16 = 5;
 
@@ -48,7 +51,7 @@ fn no_memory_holds_a_root() {
     // Genesis: from the moment the constants are known, again and again until the roots are in force.
     let roots = until("the dealers' constants", FORMING, || {
         cluster.check_running()?;
-        roots_of(&exports).ok_or_else(|| ClusterError::Unexpected { from: "exports".to_owned(), got: "not all nine".to_owned() })
+        roots_of(&exports).ok_or_else(|| ClusterError::Unexpected { from: "exports".to_owned(), got: "not all twelve".to_owned() })
     })
     .unwrap();
     let needles = Needles::of(&roots);
@@ -71,7 +74,7 @@ fn no_memory_holds_a_root() {
     let state = cluster.node(1).status().unwrap()["state"].clone();
     let pk_prf = state["pk_prf"].as_str().unwrap().to_owned();
     assert_eq!(roots_of(&exports).as_ref(), Some(&roots), "another attempt replaced the one that was searched for");
-    for (root, member) in roots.iter().zip(["pk_prf", "ca_pub", "id_pub"]) {
+    for (root, member) in roots.iter().zip(["pk_prf", "ca_pub", "id_pub", "pk_enc"]) {
         assert_eq!(state[member], hex::encode(&root.public_key), "{member}");
     }
 
@@ -84,6 +87,7 @@ fn no_memory_holds_a_root() {
     let release = || check_values(&runtime.block_on(client.release(&web.app_id, &key_requests())).unwrap());
     let keys = release();
     needles.absent_during("releases", &pids, || (0..RELEASES).for_each(|_| assert_eq!(release(), keys)));
+    searched_while_a_file_opens(&cluster, &web, &roots[3], &pids);
     searched_while_roots_sign(&mut cluster, &needles, &pids);
     searched_while_shares_move(&mut cluster, &needles);
     let web = Workload::boot(&cluster, "web", &app);
@@ -99,6 +103,21 @@ fn no_memory_holds_a_root() {
         let known = Needles { named: BTreeMap::from([(what.to_owned(), bytes)]) };
         assert_eq!(known.search(&pids).len(), 3, "{what} is in every node's memory and was not found");
     }
+}
+
+/// The file's key, the key that wraps it, and the point from which that one comes.
+fn searched_while_a_file_opens(cluster: &Cluster, web: &Workload, enc: &Root, pids: &[u32]) {
+    let (file, runtime) = (SealedFile::new(&label(cluster.pin().unwrap(), web.app_id)), runtime());
+    let open = || runtime.block_on(async { file.open(&web.client(&cluster.kms_urls())).await }).unwrap();
+    let wrapping_key = open().keys[0].bytes().expose(|key| key.to_vec());
+    let (cipher, mut file_key) = (LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &wrapping_key).unwrap()), file.wrapped.ct);
+    let file_key = cipher.open_in_place(Nonce::assume_unique_for_key([0; 12]), Aad::empty(), &mut file_key).unwrap().to_vec();
+    let point = Ristretto255::decode(&file.wrapped.u).unwrap() * Ristretto255::decode_scalar(&enc.forms[0]).unwrap();
+
+    let named = [("file key", file_key), ("wrapping key", wrapping_key), ("shared point", Ristretto255::encode(&point).to_vec())];
+    let needles = Needles { named: named.map(|(name, bytes)| (name.to_owned(), bytes)).into() };
+    needles.find_themselves();
+    needles.absent_during("openings", pids, || (0..OPENINGS).for_each(|_| drop(open())));
 }
 
 /// New apps, one after the other: each costs root `prf` a release of legacy mode, root `ca` an app CA, root `id` three signatures.
@@ -315,6 +334,7 @@ fn roots_of(exports: &[PathBuf]) -> Option<Vec<Root>> {
         root_of::<Ristretto255>(RootTag::Prf, &texts)?,
         root_of::<Edwards25519>(RootTag::Ca, &texts)?,
         root_of::<Secp256k1>(RootTag::Id, &texts)?,
+        root_of::<Ristretto255>(RootTag::Enc, &texts)?,
     ])
 }
 

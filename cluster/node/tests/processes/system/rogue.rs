@@ -10,11 +10,13 @@ use std::time::Duration;
 use dstack_processes::{Cluster, ClusterSpec, FORMING, MachineKind, until};
 use dstack_protocol::codec::Reader;
 use dstack_protocol::command::{Command, CommandAnswer};
+use dstack_protocol::file::{Label, WrappedKey};
 use dstack_protocol::intent_batch::IntentBatch;
 use dstack_protocol::log::{BeaconBody, Reading, SignedTreeHead};
-use dstack_protocol::release::{Ask, Go, Intent, Mode, Out};
+use dstack_protocol::release::{Ask, Go, Intent, KeyRequest, Mode, Out, ReleaseRequest};
 use dstack_protocol::rpc::{ClockAsk, PATH_BEACON};
 use dstack_protocol::{ClusterId, NodeIndex, RefusalCode, UnixMillis, Wire as _};
+use dstack_traffic::sealed::{SealedFile, label};
 use tokio::runtime::Runtime;
 
 use super::memory::exporting_node;
@@ -105,7 +107,11 @@ impl Rogue {
 }
 
 pub(crate) fn ask(session: &Session) -> Ask {
-    let signed = session.signed(session.request());
+    ask_for(session, session.request())
+}
+
+fn ask_for(session: &Session, request: ReleaseRequest) -> Ask {
+    let signed = session.signed(request);
     Ask {
         request: signed.request,
         sig: signed.sig,
@@ -135,6 +141,7 @@ fn a_node_that_lies_gets_nothing_and_is_named() {
 
     lying_coordinator(&mut cluster, &runtime, &web, &mut rogue);
     in_anothers_name(&mut cluster, &runtime, &web, &mut rogue);
+    forged_files(&mut cluster, &runtime, &web, &mut rogue);
     assert_eq!(check_values(&runtime.block_on(web.keys(&cluster.kms_urls()))), keys);
     wrong_partial(&mut cluster, &runtime, &web, &mut rogue, &keys);
     forking_leader(&mut cluster, &runtime, &web, &mut rogue);
@@ -208,19 +215,48 @@ fn in_anothers_name(cluster: &mut Cluster, runtime: &Runtime, web: &Workload, ro
     }
 }
 
-/// As a holder it answers with a wrong partial: the client names it, drops it, and has its keys.
+/// With a guest of its own, it records requests that an honest coordinator would refuse. Each holder checks the file itself.
+fn forged_files(cluster: &mut Cluster, runtime: &Runtime, web: &Workload, rogue: &mut Rogue) {
+    let genuine = SealedFile::new(&label(cluster.pin().unwrap(), web.app_id)).wrapped;
+    let relabelled = WrappedKey { label: Label { version: 2, ..genuine.label.clone() }, ..genuine.clone() };
+    let foreign_point = WrappedKey { u: web.pin.pk_prf, ..genuine.clone() };
+    let session = runtime.block_on(web.session(cluster.node(1).address));
+    for wrapped in [&relabelled, &foreign_point, &genuine] {
+        let ask = ask_for(&session, ReleaseRequest { key_requests: vec![KeyRequest::for_file(wrapped)], ..session.request() });
+        let intent = ask.request.intent(NodeIndex(0));
+        let checked = [1, 2].map(|holder| rogue.told(&format!("ask {holder} {}", hex::encode(ask.encode()))));
+        let pos = rogue.commit(&intent);
+        for (holder, checked) in (1..).zip(checked) {
+            let answer = until("the holder to apply it", FORMING, || match rogue.go(holder, Go { intent_id: intent.id(), pos }) {
+                Err(refusal) if refusal.starts_with(RefusalCode::NotYet.text()) => Err(unexpected(refusal)),
+                answer => Ok(answer),
+            });
+            assert_eq!(answer.unwrap().is_ok(), *wrapped == genuine, "{checked:?}");
+            assert_eq!(checked.is_err_and(|refusal| refusal.starts_with(RefusalCode::FileInvalid.text())), *wrapped != genuine);
+        }
+    }
+}
+
+/// As a holder it answers with a wrong partial: the client names it, drops it, and has its keys and its file.
 fn wrong_partial(cluster: &mut Cluster, runtime: &Runtime, web: &Workload, rogue: &mut Rogue, keys: &[String]) {
     rogue.told("twist on").unwrap();
-    // Three are asked and the two quickest count: sooner or later the liar is one of them. Every release gives the keys.
-    let url = cluster.node(LIAR).url();
-    let released = until("a partial of the liar", FORMING, || {
+    let (url, file) = (cluster.node(LIAR).url(), SealedFile::new(&label(cluster.pin().unwrap(), web.app_id)));
+    let derive = || {
         let released = runtime.block_on(web.keys(&url));
         assert_eq!(check_values(&released), keys);
-        if released.bad.is_empty() { Err(unexpected(format!("holders {:?}", released.holders))) } else { Ok(released) }
-    })
-    .unwrap();
-    assert_eq!(released.bad.iter().map(|bad| bad.index).collect::<Vec<_>>(), [NodeIndex(LIAR)]);
-    assert!(!released.holders.contains(&NodeIndex(LIAR)), "{:?}", released.holders);
+        released
+    };
+    let open = || runtime.block_on(async { file.open(&web.client(&url)).await }).unwrap();
+    for release in [&derive as &dyn Fn() -> _, &open] {
+        // Three are asked and the two quickest count: sooner or later the liar is one of them. Every release succeeds.
+        let released = until("a partial of the liar", FORMING, || {
+            let released = release();
+            if released.bad.is_empty() { Err(unexpected(format!("holders {:?}", released.holders))) } else { Ok(released) }
+        })
+        .unwrap();
+        assert_eq!(released.bad.iter().map(|bad| bad.index).collect::<Vec<_>>(), [NodeIndex(LIAR)]);
+        assert!(!released.holders.contains(&NodeIndex(LIAR)), "{:?}", released.holders);
+    }
     rogue.told("twist off").unwrap();
     assert!(runtime.block_on(web.keys(&url)).bad.is_empty());
 }

@@ -1,8 +1,9 @@
-//! Generators of policies of every version.
+//! Generators of policies of every version, and of the labels of sealed files.
 
 use std::collections::BTreeSet;
 
 use dstack_protocol::Platform;
+use dstack_protocol::file::{Label, WrappedKey};
 use dstack_protocol::policy::{AppPolicy, GcpRules, GpuRules, PathRule, Rate, TcbRules};
 use dstack_protocol::release::KeyClass;
 
@@ -35,6 +36,7 @@ impl Make for AppPolicy {
             ask_authority: Make::make(s),
             boot_only: Vec::new(),
             gpu: GpuRules::default(),
+            min_file_versions: Default::default(),
         };
         if policy.platforms.iter().any(|platform| platform.shows_boot()) && bool::make(s) {
             policy.boot_only = policy.classes.iter().copied().take(2).collect();
@@ -48,7 +50,7 @@ impl Make for AppPolicy {
 
 impl Variants for AppPolicy {
     /// Variant 0 uses the webhook authority; variant 1 has a boot-only class; variant 2 has GPU rules; variant 3 has rules for
-    /// Google Cloud.
+    /// Google Cloud; variant 4 has minimum versions of files.
     fn variant(s: &mut Source<'_>, which: usize) -> Self {
         let made = Self::make(s);
         match which {
@@ -58,6 +60,7 @@ impl Variants for AppPolicy {
                 let gcp = GcpRules { min_firmware_svn: 1 + u32::from(u16::make(s)), accept_unmeasured_arguments: Make::make(s) };
                 Self { tcb: TcbRules { gcp, ..made.tcb.clone() }, ..made }
             }
+            4 => Self { min_file_versions: [("env".to_owned(), Make::make(s)), ("weights".to_owned(), Make::make(s))].into(), ..made },
             _ => Self { platforms: vec![Platform::Tdx], boot_only: made.classes.iter().copied().take(1).collect(), ..made },
         }
     }
@@ -73,5 +76,23 @@ impl Make for TcbRules {
             accept_vlek: Make::make(s),
             gcp: GcpRules::default(),
         }
+    }
+}
+
+impl Make for WrappedKey {
+    fn make(s: &mut Source<'_>) -> Self {
+        let label = Label {
+            cluster_id: Make::make(s),
+            generation: Make::make(s),
+            pk_enc: Make::make(s),
+            app_id: Make::make(s),
+            name: format!("file-{}", u16::make(s)),
+            signer: Some(Make::make(s)).filter(|signer| *signer != [0; 32]),
+            version: Make::make(s),
+            not_after_s: Some(Make::make(s)).filter(|second| *second != 0),
+            compose_hashes: s.set(3),
+            os_images: s.set(3),
+        };
+        Self { label, ct: Make::make(s), u: Make::make(s), u2: Make::make(s), e: Make::make(s), f: Make::make(s) }
     }
 }
