@@ -291,6 +291,8 @@ fn collateral(dir: &std::path::Path, out: &std::path::Path, valid_s: u64, evalua
     let roots = SoftwareRoots::load(dir)?;
     let validity = Validity::window(SystemClock::new().now().0 / 1000, 3600, valid_s);
     let spec = CollateralSpec { evaluation, ..CollateralSpec::new(validity) };
+    let is_other = std::fs::read(out).is_ok_and(|old| old.first().is_some_and(|byte| *byte != b'{'));
+    anyhow::ensure!(!is_other, "{} is no collateral, and its content would be lost", out.display());
     std::fs::write(out, bundle_json(&[roots.collateral(&spec)?])).with_context(|| out.display().to_string())
 }
 

@@ -5,6 +5,7 @@ use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
 use dstack_protocol::Wire as _;
+use dstack_protocol::file::{Label, WrappedKey};
 use dstack_sealed::{Digests, Header, Recipient, SealedError};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
@@ -20,6 +21,21 @@ pub(crate) fn open(path: &Path) -> Result<(Header, BufReader<File>), Failure> {
         return Err(Failure::wrong(format!("{} is sealed for no app", path.display()), "encrypt it to `dstack secret recipient`"));
     }
     Ok((header, payload))
+}
+
+/// Fails unless `path` is free, or has an earlier version of the secret: one whose every recipient is succeeded by one of `recipients`.
+pub(crate) fn require_earlier(path: &Path, recipients: &[Recipient]) -> Result<(), Failure> {
+    let succeeds = |new: &Label, old: &Label| {
+        (new.cluster_id, new.app_id, &new.name, new.signer) == (old.cluster_id, old.app_id, &old.name, old.signer)
+            && new.generation >= old.generation
+            && new.version >= old.version
+    };
+    let is_succeeded = |old: &WrappedKey| recipients.iter().any(|new| succeeds(new.label(), &old.label));
+    if !path.exists() || open(path).is_ok_and(|(old, _)| old.keys.iter().all(is_succeeded)) {
+        return Ok(());
+    }
+    let what = format!("{} is no earlier version of this secret, and its content would be lost", path.display());
+    Err(Failure::usage(what, "compare --app, --key, --pin and --version with `dstack secret inspect`, or remove that file"))
 }
 
 pub(crate) fn signature_path(file: &Path) -> PathBuf {

@@ -88,14 +88,20 @@ pub fn make_folder_of(path: &Path) -> Result<(), FileError> {
 /// nothing can make again. It is kept under the first free name `FILE.~N~`.
 pub fn write_output(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
     require_replaceable(path)?;
-    let is_private = path.symlink_metadata().is_ok_and(|old| old.is_file() && old.len() > 0 && old.mode() & 0o077 == 0);
-    if is_private && !read(path, bytes.len() as u64).map(SecretBytes::take).is_ok_and(|old| old.expose(|old| old == bytes)) {
+    if !read(path, bytes.len() as u64).map(SecretBytes::take).is_ok_and(|old| old.expose(|old| old == bytes)) {
+        keep_if_private(path)?;
+    }
+    write(path, bytes, mode)
+}
+
+fn keep_if_private(path: &Path) -> Result<(), FileError> {
+    if path.symlink_metadata().is_ok_and(|old| old.is_file() && old.len() > 0 && old.mode() & 0o077 == 0) {
         let mut names = (1u32..).map(|number| path.with_added_extension(format!("~{number}~")));
         let kept = names.find(|name| name.symlink_metadata().is_err()).expect("no folder has that many files");
         fs::hard_link(path, &kept).or_else(|_| fs::rename(path, &kept)).map_err(|error| FileError::system("keep", path, &error))?;
         let _closed_pipe = writeln!(io::stderr(), "note: the former {} is kept as {}", path.display(), kept.display());
     }
-    write(path, bytes, mode)
+    Ok(())
 }
 
 /// Fails if `path` begins like a key of an operator or a custodian, a document of the cluster, or an age file.
@@ -138,7 +144,9 @@ impl Draft {
         rustix::fs::fstatfs(&self.file).is_ok_and(|system| MAGICS.contains(&(system.f_type as u32)))
     }
 
+    /// Gives the file its name. A private file of that name is kept, as by [`write_output`].
     pub fn publish(self) -> Result<(), FileError> {
+        keep_if_private(&self.path)?;
         let renamed = self.file.sync_all().and_then(|()| fs::rename(&self.hidden, &self.path));
         renamed.map_err(|error| FileError::system("write", &self.path, &error))
     }

@@ -64,6 +64,9 @@ pub async fn file(arguments: &Open, config: &Config, now: Now) -> anyhow::Result
             Box::new(BufReader::new(File::open(&arguments.input).with_context(|| format!("cannot read {}", arguments.input.display()))?))
         }
     };
+    if arguments.output.metadata().is_ok_and(|old| old.is_file() && old.len() > 0) {
+        bail!("{} exists, and its content would be lost; remove it, or name another output", arguments.output.display());
+    }
     let mut draft = Draft::of(&arguments.output)?;
     if !draft.is_in_memory() {
         tracing::warn!(output = %arguments.output.display(), "the plaintext goes to a disk; name a file in a tmpfs, such as /dev/shm");

@@ -19,7 +19,7 @@ pub enum SealedError {
     Key(#[from] WrapError),
     #[error("expected one recipient for app {app_id} of cluster {cluster_id}, got {count}; `dstack secret inspect` lists them")]
     Recipients { cluster_id: ClusterId, app_id: AppId, count: usize },
-    #[error("expected the file sealed as `{expected}`, got the one sealed as `{got}`; two files were swapped")]
+    #[error("expected the file sealed as `{expected}`, got the one sealed as `{got}`; the name is mistyped, or two files were swapped")]
     OtherName { expected: String, got: String },
     #[error("expected a file of {}, got one of {}; get it from its owner", signer(.expected), signer(.got))]
     OtherSigner { expected: Option<[u8; 32]>, got: Option<[u8; 32]> },

@@ -74,18 +74,24 @@ pub(crate) fn a_rotation_shuts_out_the_older_file(cluster: &mut Cluster) {
     let (plain, output) = (dir.join("token"), dir.join("token.opened"));
     let seal = |version: &str| {
         fs::write(&plain, format!("value {version}")).unwrap();
-        run(cluster.secret("seal", "token", &app.app_id).unwrap().args(["--version", version, "--in"]).arg(&plain)).unwrap();
+        run(cluster.secret("seal", "token", &app.app_id).unwrap().args(["--version", version, "--in"]).arg(&plain))
     };
-    seal("2");
+    seal("2").unwrap();
     cluster.apply(cluster.proposal(&["secret", "require"]).unwrap().arg(dir.join("token.age"))).unwrap();
     // A later policy of the app keeps the minimum.
     assert_eq!(cluster.register(&app, &[&app.compose_hash, &"ff".repeat(32)]).unwrap(), "applied");
     cluster.wait_for_equal_apps().unwrap();
 
-    seal("1");
+    // No slip replaces the file by an older one, by another app's, or by a wrapping of itself.
+    let seal_for = |app_id: &str, input| run(cluster.secret("seal", "token", app_id).unwrap().args(["--in", input]));
+    assert!(seal("1").is_err() && seal_for(&"ab".repeat(20), "token").is_err() && seal_for(&app.app_id, "token.age").is_err());
+
+    fs::remove_file(dir.join("token.age")).unwrap();
+    seal("1").unwrap();
     let error = refused(&mut cluster.open(&agent, "token", &output).unwrap(), &output);
     assert!(error.contains("`token`") && error.contains("FILE_TOO_OLD"), "{error}");
-    seal("2");
+    seal("2").unwrap();
+    assert!(run(&mut cluster.open(&agent, "token", &plain).unwrap()).unwrap_err().to_string().contains("its content would be lost"));
     run(&mut cluster.open(&agent, "token", &output).unwrap()).unwrap();
     assert_eq!(fs::read_to_string(&output).unwrap(), "value 2");
 }

@@ -239,6 +239,8 @@ fn a_restart_of_all_nodes_ends_at_the_wrong_machine_and_goes_on_later(cluster: &
         restart(cluster, seat);
     });
     assert_eq!(seats, [1, 3]);
+    // A run that knows nothing of the others goes on where they would: with the node that has run longest.
+    ends(dstack(cluster, "cluster restart --run").arg("exit 7"), 1, "the command for seat 2");
     await_verdict(cluster, "SERVES");
 }
 

@@ -19,7 +19,7 @@ use serde_json::Value;
 use crate::app::document;
 use crate::failure::Failure;
 use crate::operator::OperatorKey;
-use crate::sealed_file::{failure, sealed_in_memory, signature_path};
+use crate::sealed_file::{failure, require_earlier, sealed_in_memory, signature_path};
 use crate::secret::{EncryptionPin, new_version};
 use crate::{args, files};
 
@@ -177,6 +177,8 @@ impl Built {
         let names = Vec::from_iter(self.manifest.keys().map(String::as_str)).join(", ");
         let unknown = || Failure::usage(format!("this build has no secret `{name}`"), format!("name one of: {names}"));
         let entry = self.manifest.get(name).ok_or_else(unknown)?;
+        let path = self.folder.join(SUPPLIED).join(format!("{name}.age"));
+        require_earlier(&path, recipients)?;
         let mut plaintext = Vec::with_capacity(FILE_BYTES_MAX + 1);
         let read = input.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut plaintext);
         let plaintext = SecretBytes::take(plaintext);
@@ -196,8 +198,8 @@ impl Built {
         for (file_name, bytes) in &supplied {
             files::replace_streamed(&self.folder.join(SUPPLIED).join(file_name), |file| std::io::Write::write_all(file, bytes))?;
         }
-        let path = self.folder.join(SUPPLIED).join(format!("{name}.age"));
         let next = format!("next: run {}; then `dstack secret require {}` shuts out older values\n", scripts.join(" and "), path.display());
+        eprintln!("note: a later build seals the project's {} again, so leave no older value in that file", entry.path);
         Ok((path, next))
     }
 }

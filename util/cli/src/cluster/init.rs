@@ -127,7 +127,10 @@ async fn collect(nodes: &Nodes, generation: Generation, timeout: Duration) -> Re
                     answered.insert((address, root));
                     attestations.insert((root, attestation.seat), attestation);
                 }
-                Err(CallError::Refused(refused)) if root == RootTag::Enc && refused.code == RefusalCode::RootNotPlanned => {
+                // A node of an earlier release does not know that root.
+                Err(CallError::Refused(refused))
+                    if root == RootTag::Enc && [RefusalCode::RootNotPlanned, RefusalCode::UnknownMethod].contains(&refused.code) =>
+                {
                     answered.insert((address, root));
                 }
                 Err(error) if error.is_transient() || matches!(error, CallError::Resolve { .. }) => {

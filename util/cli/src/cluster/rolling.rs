@@ -2,6 +2,7 @@
 //!
 //! The tool cannot know which machine that command reaches. So it runs it only while the cluster could spare *any* one holder, and goes on
 //! only when the intended node has come back changed. A command that hits the wrong machine thus ends the run, and costs no share.
+//! The next node follows from the nodes' reports alone, so two runs, or one and its interrupted predecessor, stop the same node.
 //! Source: ADR 0080.
 
 use std::fs::{File, TryLockError};
@@ -27,8 +28,8 @@ use crate::policy::roster::Seating;
 use crate::waiting::Waiting;
 
 pub(crate) const RESTART_HELP: &str =
-    "For each member and spare of the roster, this waits until the cluster can spare a node, runs COMMAND in `sh`, and
-waits until that node has restarted and holds a share. COMMAND finds the node in $NODE_HOST, $NODE_ADDRESS and
+    "For each member and spare, the longest running first, this waits until the cluster can spare a node, runs COMMAND in `sh`,
+and waits until that node has restarted and holds a share. COMMAND finds the node in $NODE_HOST, $NODE_ADDRESS and
 $NODE_SEAT. The first failure ends the run. It may be run again, and --since then passes over the nodes that are done.
 
 Example: dstack cluster restart --run 'ssh $NODE_HOST systemctl restart dstack-kms'";
@@ -112,29 +113,42 @@ impl Rolling {
             return Err(Failure::wrong("the roster is changing", "wait for it with `dstack cluster members --wait 10m`"));
         }
         let standing = |grant: &SeatGrant| standings.get(&grant.seat).copied();
-        for grant in nodes.folder.seats().filter(|grant| standing(grant).is_some_and(Standing::is_current)) {
-            let SeatGrant { seat, address, .. } = grant;
-            if self.dry_run {
-                tell(&format!("seat={seat} address={address}"));
-                continue;
-            }
-            let (state, report) = self.step(nodes, grant, standing(grant) == Some(Standing::Spare), goal)?;
-            tell(&format!("seat={seat} address={address} version={:.32} state={state}", report.version.unwrap_or_default()));
+        let mut remaining = Vec::from_iter(nodes.folder.seats().filter(|grant| standing(grant).is_some_and(Standing::is_current)));
+        if self.dry_run {
+            remaining.iter().for_each(|grant| tell(&format!("seat={} address={}", grant.seat, grant.address)));
+            return Ok("state=dry-run\n".to_owned());
         }
-        Ok(if self.dry_run { "state=dry-run\n" } else { "state=done\n" }.to_owned())
+        while !remaining.is_empty() {
+            let (grant, before) = self.wait(nodes, |reports| {
+                let grant = *remaining.iter().min_by_key(|grant| goal.rank(reports.get(&grant.seat.0))).expect("one remains");
+                let before = reports.get(&grant.seat.0).cloned();
+                if !before.as_ref().is_some_and(|report| goal.was_reached(report)) {
+                    can_spare_any(nodes, reports)?;
+                }
+                Ok((grant, before))
+            })?;
+            let (state, report) = self.step(nodes, grant, before, standing(grant) == Some(Standing::Spare), goal)?;
+            tell(&format!(
+                "seat={} address={} version={:.32} state={state}",
+                grant.seat,
+                grant.address,
+                report.version.unwrap_or_default()
+            ));
+            remaining.retain(|other| other.seat != grant.seat);
+        }
+        Ok("state=done\n".to_owned())
     }
 
     /// Brings one node to the goal, and returns what was done with its last report.
-    fn step(&self, nodes: &Nodes, grant: &SeatGrant, is_spare: bool, goal: &Goal) -> Result<(&'static str, Report), Failure> {
-        let seat = grant.seat.0;
-        let (before, is_done) = self.wait(nodes, |reports| {
-            let before = reports.get(&seat).cloned();
-            let is_done = before.as_ref().is_some_and(|report| goal.was_reached(report));
-            if !is_done {
-                can_spare_any(nodes, reports)?;
-            }
-            Ok((before, is_done))
-        })?;
+    fn step(
+        &self,
+        nodes: &Nodes,
+        grant: &SeatGrant,
+        before: Option<Report>,
+        is_spare: bool,
+        goal: &Goal,
+    ) -> Result<(&'static str, Report), Failure> {
+        let (seat, is_done) = (grant.seat.0, before.as_ref().is_some_and(|report| goal.was_reached(report)));
         if matches!(goal, Goal::Restarted { .. }) && before.as_ref().is_some_and(|report| report.started_ms.is_none()) {
             let what = format!("seat {seat} runs an earlier release, whose restart cannot be observed");
             return Err(Failure::wrong(what, "upgrade it, or restart it by hand after `dstack cluster may-stop`"));
@@ -192,6 +206,11 @@ impl Goal {
             Self::Restarted { since } => since.zip(report.started_ms).is_some_and(|(since, started_ms)| started_ms >= since.0),
             Self::Measured(wanted) => report.measurements.iter().any(|measurement| wanted.contains(measurement)),
         }
+    }
+
+    /// The node of the lowest rank is next, and among equals the first seat. A restart takes the one that has run longest.
+    fn rank(&self, report: Option<&Report>) -> Option<u64> {
+        report.filter(|report| matches!(self, Self::Restarted { .. }) && !self.was_reached(report))?.started_ms
     }
 
     fn is_reached(&self, before: Option<&Report>, report: &Report) -> bool {

@@ -221,7 +221,8 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
 fn follow_up_note(action: &Action) -> &'static str {
     match (action.kind, &action.object) {
         (ActionKind::Revoke, Object::Seat(_)) => {
-            "note: the others answer this node no more; end its process, and see `dstack cluster replace --help`\n"
+            "note: the others answer this node no more; see `dstack cluster replace --help`\n\
+             note: end its process only if `dstack status` says that the cluster serves; otherwise that may LOSE ALL KEYS\n"
         }
         (ActionKind::Revoke, _) => "note: running guests keep the keys that they hold; stop them\n",
         (ActionKind::SetRoster, _) => "note: `dstack cluster members --wait 10m` returns when the nodes match the roster\n",

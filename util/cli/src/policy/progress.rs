@@ -64,6 +64,7 @@ pub(super) fn revocation_impact(revoking: &Value) -> String {
     }
     format!("{leaves}  approvals     {k}, unless {needed} of those nodes sign that they serve now\n")
         + &format!("note: {k} approvals apply it even while fewer serve, and that stops the cluster; see `dstack status`\n")
+        + &format!("note: {WAY_BACK}\n")
 }
 
 /// Whether no node would be in force. None could then put an `Unrevoke` into the log.

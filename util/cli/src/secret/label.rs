@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use dstack_protocol::file::Label;
+use dstack_protocol::file::{Label, check_name};
 use dstack_protocol::{AppId, ClusterId, Generation, UnixMillis};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_sealed::Recipient;
@@ -18,6 +18,7 @@ use crate::{args, context, files};
 #[derive(Args)]
 pub(super) struct LabelArguments {
     /// Name under which the app expects the file: its key under `secrets`, or `env` for .env.
+    #[arg(value_parser = file_name)]
     pub(super) name: String,
     /// App id; may be repeated. A registered app's name is looked up in the cluster of the context or of DSTACK_GENESIS.
     #[arg(long = "app", value_name = "APP", value_delimiter = ',')]
@@ -37,6 +38,11 @@ pub(super) struct LabelArguments {
     /// Open only until the end of this day (UTC), or until a time such as 2027-06-30T12:00:00Z.
     #[arg(long, value_name = "DATE", value_parser = last_moment)]
     until: Option<UnixMillis>,
+}
+
+fn file_name(text: &str) -> Result<String, &'static str> {
+    let rule = "expected 1 to 128 characters of A-Z a-z 0-9 . _ -, and no dot at the beginning; the secret of .env is named `env`";
+    check_name(text).map(|()| text.to_owned()).map_err(|_| rule)
 }
 
 fn last_moment(text: &str) -> Result<UnixMillis, String> {

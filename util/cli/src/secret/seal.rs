@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use dstack_protocol::Wire as _;
-use dstack_sealed::{Digests, Recipient};
+use dstack_sealed::{Digests, Header, Recipient};
 
 use super::label::LabelArguments;
 use crate::build::secrets::Built;
 use crate::failure::{CommandResult, Failure};
 use crate::operator::OperatorKey;
-use crate::sealed_file::{failure, open, progress, signature_path};
+use crate::sealed_file::{failure, open, progress, require_earlier, signature_path};
 use crate::{args, files};
 
 pub(super) const HELP: &str = "Writes NAME.age and NAME.age.sig. With --dist, it replaces the secret in the output folder of `dstack build`
@@ -44,7 +44,7 @@ pub(crate) struct Seal {
     /// The plaintext [default: standard input]
     #[arg(long = "in", value_name = "FILE")]
     input: Option<PathBuf>,
-    /// The sealed file. It replaces only an earlier one of the same name [default: NAME.age]
+    /// The sealed file. It replaces only an earlier version of the same secret [default: NAME.age]
     #[arg(short, long, value_name = "FILE")]
     out: Option<PathBuf>,
     /// Output folder of `dstack build`, for whose app the file is sealed, and into which it goes.
@@ -86,11 +86,7 @@ pub(super) fn seal(arguments: &Seal) -> CommandResult {
         Some(built) => built.replace(name, &recipients, key.as_ref(), &mut input)?,
         None => {
             let out = arguments.out.clone().unwrap_or_else(|| format!("{name}.age").into());
-            let is_earlier = || open(&out).is_ok_and(|(old, _)| old.keys.iter().all(|key| key.label.name == *name));
-            if out.exists() && !is_earlier() {
-                let what = format!("{} is no earlier version of `{name}`, and its content would be lost", out.display());
-                return Err(Failure::usage(what, "name another file with --out"));
-            }
+            require_earlier(&out, &recipients)?;
             let write = |file: &mut File| dstack_sealed::seal(&recipients, &mut input, BufWriter::new(file)).map_err(io::Error::other);
             files::replace_streamed(&out, write)?;
             key.as_ref().map(|key| write_signature(&out, key)).transpose()?;
@@ -144,6 +140,9 @@ fn plaintext(path: Option<&Path>) -> Result<Box<dyn Read>, Failure> {
     // A failed command before the pipe gives no input, which would replace a good file.
     match input.fill_buf() {
         Ok([]) => Err(Failure::usage("the plaintext is empty", "pipe it in, or give --in FILE")),
+        Ok(start) if Header::read(&mut { start }).is_ok_and(|header| !header.keys.is_empty()) => {
+            Err(Failure::usage("the input is sealed already, and only a guest can open it", "give the plaintext"))
+        }
         Ok(_) => Ok(input),
         Err(error) => Err(Failure::unable(format!("cannot read the plaintext: {error}"), "check the path")),
     }

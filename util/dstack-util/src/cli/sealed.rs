@@ -6,8 +6,8 @@ use clap::Args;
 
 use super::Connection;
 
-pub(super) const OPEN_HELP: &str = "The output gets mode 0600, and appears only after the whole file has verified. In a service that mounts \
-    /dstack/util and the agent's socket, the copy of this program in that folder needs no options for the cluster.\n\n\
+pub(super) const OPEN_HELP: &str = "The output must be new. It gets mode 0600, and appears only after the whole file has verified. \
+    In a service that mounts /dstack/util and the agent's socket, the copy in that folder needs no options for the cluster.\n\n\
     Exit status: 0 opened; 1 bad settings or I/O; 3 refused, by the cluster or because the file is not the expected one; 4 no node served.\n\n\
     Example: /dstack/util/dstack-util open weights.age -o /dev/shm/model.safetensors --name weights --signer HEX";
 
