@@ -57,7 +57,7 @@ struct Arguments {
 enum Command {
     /// Install what the other commands need and say what was installed
     Setup,
-    /// The story of the README on this machine: three nodes, two apps, a killed leader, a refused change
+    /// The story of the README on this machine: three nodes, two apps, a killed leader, an API key, a refused change
     Demo {
         /// Another story
         #[arg(conflicts_with = "keep")]

@@ -13,7 +13,7 @@ pub struct Connection {
     /// App id, 40 hex digits [default: from the compose file]
     #[arg(long)]
     pub app_id: Option<String>,
-    /// TEE device, or agent[:SOCKET] for evidence from the guest agent [default: detected]
+    /// TEE device, or agent or agent:SOCKET for evidence from the guest agent [default: detected]
     #[arg(long)]
     pub device: Option<String>,
     /// Event log of an emulated guest
