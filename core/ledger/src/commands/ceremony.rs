@@ -149,8 +149,9 @@ pub(crate) fn open(state: &mut State, cluster_id: &ClusterId, open: &Open) -> Re
         if open.roots.iter().any(|root| !expected.roots.contains(root)) {
             return Err(RefusalCode::Duplicate);
         }
-        // Any missing roots may be opened, but none before `prf`, without which nothing is served.
-        expected.roots.retain(|root| *root == RootTag::Prf || open.roots.contains(root) || open.generation > Generation(0));
+        // Any missing roots may be opened, but none before `prf`, without which nothing is served. No new generation drops a root.
+        let is_in_force = |root: RootTag| state.roots.contains_key(&(state.newest_generation(), root));
+        expected.roots.retain(|root| *root == RootTag::Prf || open.roots.contains(root) || is_in_force(*root));
     }
     if *open != expected || !has_valid_parties(state, open) {
         return Err(RefusalCode::OutOfOrder);
