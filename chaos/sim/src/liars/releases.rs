@@ -76,7 +76,10 @@ fn wrong_partial(state: &State, intent_id: &[u8; 32], request: &ReleaseRequest, 
     let (row, generation) = (state.intents.get(intent_id)?, request.generation);
     let scalar = SecretScalar::<Ristretto255>::from_uniform(&Secret::take(&mut random::bytes()));
     let share = PrfShare::new(index, generation, epoch, scalar.to_secret(), &Ristretto255::encode(&scalar.public())).unwrap();
-    let mut plain = evaluate(&share, &Batch::of_request(request).unwrap(), &random::bytes()).into_plain(row.pos, row.size, row.log_root);
+    // The request for a file's key has no inputs of the PRF. Any one point is as wrong.
+    let substitute = ReleaseRequest { key_requests: vec![KeyRequest::new(KeyClass::Env, Vec::new()).unwrap()], ..request.clone() };
+    let batch = Batch::of_request(request).or_else(|_| Batch::of_request(&substitute)).unwrap();
+    let mut plain = evaluate(&share, &batch, &random::bytes()).into_plain(row.pos, row.size, row.log_root);
     if chance(50) {
         plain.vk.copy_from_slice(&state.roots[&(generation, RootTag::Prf)].vks.get(&index)?.0);
     }
