@@ -86,7 +86,7 @@ impl Plan {
         }
         let (reserve, rotates) = pick(&[(3, false), (0, true), (3, true)]);
         // Each newcomer would cost more ECDSA setups, and the attacks assume the founders and generation 0.
-        let roots = if reserve > 0 && plan.roots.contains(&RootTag::Id) { WITHOUT_ECDSA } else { plan.roots };
+        let roots = if reserve > 0 { &plan.roots[..plan.roots.len().min(2)] } else { plan.roots };
         Self { nodes: plan.nodes.min(5), reserve, roots, rotates, liar: None, ..plan }
     }
 
